@@ -9,7 +9,9 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Message;
-use muster_protocol::cluster::usage::{KEYS_PER_REPORT_MAX, ReportedCounts, Usage, report_threshold};
+use muster_protocol::cluster::usage::{
+    KEYS_PER_REPORT_MAX, ReportedCounts, Usage, report_threshold,
+};
 use muster_protocol::limits::Tenant;
 use parking_lot::Mutex;
 
@@ -43,16 +45,24 @@ impl ClusterUsage {
 
     /// Counts a request against its credential's rate.
     pub fn take_request(&self, credential: CredentialId, tenant: Tenant) -> Result<(), Refusal> {
-        let (limit, now_ms) =
-            (tenant.requests(&self.context.limits), self.context.environment.monotonic_ms());
-        self.requests.take_at(credential, limit.value, now_ms).map_err(|wait_ms| limit.exceeded(wait_ms))
+        let (limit, now_ms) = (
+            tenant.requests(&self.context.limits),
+            self.context.environment.monotonic_ms(),
+        );
+        self.requests
+            .take_at(credential, limit.value, now_ms)
+            .map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
     /// Fails if the credential has as many event streams, uploads of chunks and MCP sessions as it may.
     pub fn may_open_stream(&self, principal: &Principal) -> Result<(), Refusal> {
         let limit = principal.tenant.streams(&self.context.limits);
         let has_room = self.connections.count(principal.credential).streams < limit.value;
-        if has_room { Ok(()) } else { Err(limit.refusal(ErrorCode::LimitReached)) }
+        if has_room {
+            Ok(())
+        } else {
+            Err(limit.refusal(ErrorCode::LimitReached))
+        }
     }
 
     /// Reports this node's usage to its peers. Call once a second.
@@ -71,7 +81,10 @@ impl ClusterUsage {
             whole,
             sockets: Vec::new(),
             requests: self.requests.untold(nodes, KEYS_PER_REPORT_MAX),
-            chunks: self.streams.agent_buckets().untold(nodes, KEYS_PER_REPORT_MAX),
+            chunks: self
+                .streams
+                .agent_buckets()
+                .untold(nodes, KEYS_PER_REPORT_MAX),
         };
         loop {
             let rest = sockets.split_off(sockets.len().min(KEYS_PER_REPORT_MAX));
@@ -80,13 +93,17 @@ impl ClusterUsage {
                 return;
             }
             // A peer that misses this undercounts until its session resets and it gets a full report.
-            let _missed = self.context.cluster.send_each(&others, Message::Usage(std::mem::take(&mut usage)));
+            let _missed = self
+                .context
+                .cluster
+                .send_each(&others, Message::Usage(std::mem::take(&mut usage)));
         }
     }
 
     /// Applies a peer's report.
     pub fn receive(&self, node: &NodeKey, usage: Usage, now_ms: u64) {
-        self.connections.note_elsewhere(node, usage.whole, usage.sockets);
+        self.connections
+            .note_elsewhere(node, usage.whole, usage.sockets);
         for (credential, tokens) in usage.requests {
             self.requests.charge(credential, tokens, now_ms);
         }

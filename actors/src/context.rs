@@ -76,16 +76,27 @@ impl Context {
     }
 
     /// Counts records against their task's limit. Rewritten ones count again, until the limit has the store count.
-    pub(crate) async fn admit_steps(&self, task: TaskId, writes: &StepWrites) -> Result<(), Refusal> {
+    pub(crate) async fn admit_steps(
+        &self,
+        task: TaskId,
+        writes: &StepWrites,
+    ) -> Result<(), Refusal> {
         self.upgrades.require(Feature::StepRecords).await?;
-        let (limit, more) = (limit!(self.limits, step_bytes_per_task_max), writes.record_bytes() as u64);
+        let (limit, more) = (
+            limit!(self.limits, step_bytes_per_task_max),
+            writes.record_bytes() as u64,
+        );
         if more == 0 {
             return Ok(());
         }
         let fits = |bytes: &Estimate| bytes.fits(more, limit.value as u64);
         // A quick first step is sent only once, when it has begun and ended.
         let is_first = writes.records.iter().any(|record| record.revision <= 2);
-        let known = self.step_bytes.get(&task).or_else(|| is_first.then(Estimate::default)).filter(fits);
+        let known = self
+            .step_bytes
+            .get(&task)
+            .or_else(|| is_first.then(Estimate::default))
+            .filter(fits);
         let mut bytes = known.unwrap_or_default();
         if known.is_none() {
             bytes.set_count(self.store.step_bytes(task).await? as u64);

@@ -24,7 +24,8 @@ impl Found {
     fn update(&mut self, earliest: Option<Timestamp>, now: Timestamp) -> bool {
         // Ignore a deadline that the last sweep could not end, or the sweep would be retried without a pause.
         let awaited = earliest.filter(|_| earliest != self.overdue);
-        self.wait_ms = awaited.map(|deadline| deadline.ms_since(now).max(WAIT_MS_MIN).unsigned_abs());
+        self.wait_ms =
+            awaited.map(|deadline| deadline.ms_since(now).max(WAIT_MS_MIN).unsigned_abs());
         self.overdue = earliest.filter(|deadline| *deadline <= now);
         self.overdue.is_some()
     }
@@ -37,14 +38,20 @@ pub struct Deadlines {
 
 impl Deadlines {
     pub(crate) fn new(context: &Arc<Context>) -> Self {
-        Self { context: context.clone(), found: Mutex::default() }
+        Self {
+            context: context.clone(),
+            found: Mutex::default(),
+        }
     }
 
     /// Reads the earliest deadline, and returns whether it has passed. Call it after a sweep, and every second, because any
     /// node may store an earlier one.
     pub async fn check(&self) -> StoreResult<bool> {
         let earliest = self.context.store.next_deadline().await?;
-        Ok(self.found.lock().update(earliest, self.context.environment.now()))
+        Ok(self
+            .found
+            .lock()
+            .update(earliest, self.context.environment.now()))
     }
 
     /// Waits for the deadline that the last check found. Call it right after that check.
@@ -65,13 +72,20 @@ mod tests {
     fn each_deadline_is_waited_for_unless_a_sweep_has_failed_to_end_it() {
         let mut found = Found::default();
         let mut check = |earliest: Option<i64>, now| {
-            let is_due = found.update(earliest.map(Timestamp::from_unix_ms), Timestamp::from_unix_ms(now));
+            let is_due = found.update(
+                earliest.map(Timestamp::from_unix_ms),
+                Timestamp::from_unix_ms(now),
+            );
             (is_due, found.wait_ms)
         };
         assert_eq!(check(None, 0), (false, None));
         assert_eq!(check(Some(1_300), 1_000), (false, Some(300)));
         assert!(check(Some(1_300), 1_300).0);
-        assert_eq!(check(Some(1_305), 1_310), (true, Some(25)), "it passed during the sweep");
+        assert_eq!(
+            check(Some(1_305), 1_310),
+            (true, Some(25)),
+            "it passed during the sweep"
+        );
         assert_eq!(check(Some(1_305), 1_340), (true, None));
         assert_eq!(check(Some(2_500), 2_000), (false, Some(500)));
     }

@@ -31,34 +31,60 @@ pub struct DealEffects {
 
 impl DealEffects {
     pub(crate) fn new(context: &Arc<Context>, queues: &Arc<Queues>) -> Arc<Self> {
-        Arc::new(Self { context: context.clone(), queues: queues.clone(), news: Notify::new() })
+        Arc::new(Self {
+            context: context.clone(),
+            queues: queues.clone(),
+            news: Notify::new(),
+        })
     }
 
     /// An offer of the opener goes to the provider's handler, unless one of them blocks the other.
     /// Any other change wakes the opener's task.
     pub(crate) async fn of_negotiation(&self, after: &Negotiation) -> StoreResult<DealWrites> {
-        let mut writes = DealWrites { now: after.updated_at, ..DealWrites::default() };
-        let (deal, opener) = (Deal::Negotiation(after.id), after.party(after.opened_by).agent);
-        let Some(offer) =
-            after.offers.last().filter(|offer| after.status == Status::Open && offer.agent_id == opener)
+        let mut writes = DealWrites {
+            now: after.updated_at,
+            ..DealWrites::default()
+        };
+        let (deal, opener) = (
+            Deal::Negotiation(after.id),
+            after.party(after.opened_by).agent,
+        );
+        let Some(offer) = after
+            .offers
+            .last()
+            .filter(|offer| after.status == Status::Open && offer.agent_id == opener)
         else {
-            let result = (after.status != Status::Open).then(|| Json::of(&json!({ "status": after.status })));
+            let result = (after.status != Status::Open)
+                .then(|| Json::of(&json!({ "status": after.status })));
             writes.news.push((deal, result));
             return Ok(writes);
         };
         if after.opened_by == Side::Client {
             let provider = self.context.store.agent(after.provider.agent).await?;
-            if let Some((handler, is_for_capability)) =
-                provider.handlers.for_offer(agreed_capability(&after.terms).as_deref())
-                && !self.context.store.blocked_pairs(opener, writes.now).await?.contains_key(&provider.id)
+            if let Some((handler, is_for_capability)) = provider
+                .handlers
+                .for_offer(agreed_capability(&after.terms).as_deref())
+                && !self
+                    .context
+                    .store
+                    .blocked_pairs(opener, writes.now)
+                    .await?
+                    .contains_key(&provider.id)
             {
                 let input = json!({
                     "negotiation_id": after.id, "round": offer.round, "amount": offer.amount, "terms": after.terms,
                     "is_for_capability": is_for_capability && after.task.is_none(),
                 });
-                writes
-                    .tasks
-                    .push(self.task(&provider, handler, Json::of(&input), opener, after.expires_at).await?);
+                writes.tasks.push(
+                    self.task(
+                        &provider,
+                        handler,
+                        Json::of(&input),
+                        opener,
+                        after.expires_at,
+                    )
+                    .await?,
+                );
             }
         }
         Ok(writes)
@@ -71,20 +97,40 @@ impl DealEffects {
             .awaited_results
             .iter()
             .map(|(vote, result)| (Deal::Vote(team.id, *vote), Some(result.clone())));
-        let mut writes = DealWrites { now, news: news.collect(), ..DealWrites::default() };
-        let Some(vote) =
-            team.votes.last().filter(|vote| before.votes.iter().all(|known| known.id != vote.id))
+        let mut writes = DealWrites {
+            now,
+            news: news.collect(),
+            ..DealWrites::default()
+        };
+        let Some(vote) = team
+            .votes
+            .last()
+            .filter(|vote| before.votes.iter().all(|known| known.id != vote.id))
         else {
             return Ok(writes);
         };
         let (deal, agent, ends_at) = (Deal::Vote(team.id, vote.id), vote.opened_by, vote.closes_at);
-        writes.wait = vote.waiting_task.map(|task| DealWait { deal, task, agent, ends_at });
+        writes.wait = vote.waiting_task.map(|task| DealWait {
+            deal,
+            task,
+            agent,
+            ends_at,
+        });
         let input = Json::of(&json!({
             "team_id": team.id, "team": team.name, "vote_id": vote.id, "text": vote.question, "options": vote.options,
         }));
-        for member in self.context.store.candidates(team.members.clone(), now).await?.into_values() {
+        for member in self
+            .context
+            .store
+            .candidates(team.members.clone(), now)
+            .await?
+            .into_values()
+        {
             if member.agent.handlers.has_trigger(ON_VOTE) && !member.blocked.contains(&agent) {
-                writes.tasks.push(self.task(&member.agent, ON_VOTE, input.clone(), agent, ends_at).await?);
+                writes.tasks.push(
+                    self.task(&member.agent, ON_VOTE, input.clone(), agent, ends_at)
+                        .await?,
+                );
             }
         }
         Ok(writes)
@@ -93,7 +139,10 @@ impl DealEffects {
     /// Call this once the writes are stored.
     pub(crate) fn announce(&self, writes: &DealWrites) {
         self.queues.hints.triggered(
-            writes.tasks.iter().filter_map(|task| Some(task.queue.as_ref()?.lane(&task.capability))),
+            writes
+                .tasks
+                .iter()
+                .filter_map(|task| Some(task.queue.as_ref()?.lane(&task.capability))),
         );
         if !writes.news.is_empty() {
             self.news.notify_one();
@@ -109,10 +158,20 @@ impl DealEffects {
         expires_at: Timestamp,
     ) -> StoreResult<Task> {
         let now = self.context.environment.now();
-        let trigger = Trigger { from_agent_id, message_id: None, expires_at };
-        let task =
-            TriggeredTask { recipient: to.id, owner: to.owner, handler, input, trigger, may_repeat: true }
-                .build(TaskId::new(now, self.context.environment.id_entropy()), now);
+        let trigger = Trigger {
+            from_agent_id,
+            message_id: None,
+            expires_at,
+        };
+        let task = TriggeredTask {
+            recipient: to.id,
+            owner: to.owner,
+            handler,
+            input,
+            trigger,
+            may_repeat: true,
+        }
+        .build(TaskId::new(now, self.context.environment.id_entropy()), now);
         self.queues
             .quota
             .admit(quota_key(&task))

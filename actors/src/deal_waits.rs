@@ -42,8 +42,11 @@ impl DealWaits {
 
     pub async fn sweep(&self) -> Result<(), Refusal> {
         for _ in 0..PAGES_MAX {
-            let due =
-                self.context.store.due_deal_waits(self.context.environment.now(), WAITS_AT_ONCE).await?;
+            let due = self
+                .context
+                .store
+                .due_deal_waits(self.context.environment.now(), WAITS_AT_ONCE)
+                .await?;
             join_all(due.iter().map(|due| Box::pin(self.serve(due))))
                 .await
                 .into_iter()
@@ -67,11 +70,15 @@ impl DealWaits {
                     .await?);
             }
             self.wake(due).await?;
-            Ok(store.finish_deal_wait(deal, due.revision, due.result.is_none().then_some(ends_at)).await?)
+            Ok(store
+                .finish_deal_wait(deal, due.revision, due.result.is_none().then_some(ends_at))
+                .await?)
         };
         let served: Result<(), Refusal> = served.await;
         if served.is_err() {
-            store.finish_deal_wait(deal, due.revision, Some(now.plus_ms(RETRY_MS))).await?;
+            store
+                .finish_deal_wait(deal, due.revision, Some(now.plus_ms(RETRY_MS)))
+                .await?;
         }
         served
     }
@@ -83,12 +90,20 @@ impl DealWaits {
             Deal::Vote(team, vote) => self.teams.end_vote(team, vote).await,
             Deal::Negotiation(id) => self
                 .negotiations
-                .ask(id, Command::Reject { by: wait.agent, reason: Some(TASK_ENDED.into()) })
+                .ask(
+                    id,
+                    Command::Reject {
+                        by: wait.agent,
+                        reason: Some(TASK_ENDED.into()),
+                    },
+                )
                 .await
                 .map(drop),
         };
         match ended {
-            Err(refusal) if matches!(refusal.code, NotFound | SessionExpired | SessionNotOpen) => Ok(()),
+            Err(refusal) if matches!(refusal.code, NotFound | SessionExpired | SessionNotOpen) => {
+                Ok(())
+            }
             ended => ended,
         }
     }
@@ -96,7 +111,9 @@ impl DealWaits {
     async fn wake(&self, due: &DueDealWait) -> Result<(), Refusal> {
         let event = NewEvent::of_deal(due.wait.deal.id(), due.revision, due.result.as_ref());
         match self.events.send_without_quota(due.wait.task, event).await {
-            Err(refusal) if matches!(refusal.code, ErrorCode::TaskEnded | ErrorCode::NotFound) => Ok(()),
+            Err(refusal) if matches!(refusal.code, ErrorCode::TaskEnded | ErrorCode::NotFound) => {
+                Ok(())
+            }
             sent => sent.map(drop),
         }
     }

@@ -35,13 +35,20 @@ pub(crate) struct Run<'a> {
 
 impl ExpiryBacklog {
     pub(crate) fn new(environment: &Environment) -> Self {
-        Self { environment: environment.clone(), behind_since_ms: Mutex::default() }
+        Self {
+            environment: environment.clone(),
+            behind_since_ms: Mutex::default(),
+        }
     }
 
     pub(crate) fn begin(&self, kind: Expiry) -> Run<'_> {
         let began_ms = self.environment.monotonic_ms();
         self.behind_since_ms.lock()[kind as usize].get_or_insert(began_ms);
-        Run { backlog: self, kind, began_ms }
+        Run {
+            backlog: self,
+            kind,
+            began_ms,
+        }
     }
 
     #[must_use]
@@ -52,9 +59,11 @@ impl ExpiryBacklog {
     /// The name of each kind, and how many milliseconds it is behind.
     pub fn behind_ms(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let now_ms = self.environment.monotonic_ms();
-        NAMES
-            .into_iter()
-            .zip(self.behind_since_ms.lock().map(|since| since.map_or(0, |ms| now_ms.saturating_sub(ms))))
+        NAMES.into_iter().zip(
+            self.behind_since_ms
+                .lock()
+                .map(|since| since.map_or(0, |ms| now_ms.saturating_sub(ms))),
+        )
     }
 }
 

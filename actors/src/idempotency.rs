@@ -15,11 +15,16 @@ pub struct Idempotency {
 
 impl Idempotency {
     pub(crate) fn new(context: &Arc<Context>) -> Self {
-        Self { context: context.clone() }
+        Self {
+            context: context.clone(),
+        }
     }
 
     pub async fn begin(&self, request: KeyedRequest) -> StoreResult<Result<KeyDecision, Refusal>> {
-        self.context.store.begin_request(request, self.context.environment.now()).await
+        self.context
+            .store
+            .begin_request(request, self.context.environment.now())
+            .await
     }
 
     pub async fn end(
@@ -28,6 +33,9 @@ impl Idempotency {
         answer: KeptAnswer,
         subjects: Subjects,
     ) -> StoreResult<()> {
-        self.context.store.end_request(request, answer, subjects).await
+        self.context
+            .store
+            .end_request(request, answer, subjects)
+            .await
     }
 }

@@ -49,13 +49,25 @@ struct Subject {
 impl Invitations {
     /// Notes an event that is about to be sent. Returns `false` for an invitation that the join already has.
     pub(crate) fn admit(&self, event: &str, payload: &Json) -> bool {
-        if ![NEGOTIATION_STARTED, PAYMENT_CHANNEL_OFFERED, PAYMENT_CHANNEL_CLOSING].contains(&event) {
+        if ![
+            NEGOTIATION_STARTED,
+            PAYMENT_CHANNEL_OFFERED,
+            PAYMENT_CHANNEL_CLOSING,
+        ]
+        .contains(&event)
+        {
             return true;
         }
-        let Ok(Payload { subject }) = payload.parse::<Payload>() else { return true };
+        let Ok(Payload { subject }) = payload.parse::<Payload>() else {
+            return true;
+        };
         let hash = short_hash(&[event.as_bytes(), subject.id.as_bytes()]);
         let mut sent = self.0.lock();
-        if sent.has_replay_ended { !sent.hashes.remove(&hash) } else { sent.hashes.insert(hash) }
+        if sent.has_replay_ended {
+            !sent.hashes.remove(&hash)
+        } else {
+            sent.hashes.insert(hash)
+        }
     }
 
     /// Sends those of `found` that still wait for the agent, at the pace at which it reads.
@@ -97,13 +109,18 @@ async fn event_of(
             let negotiation = context.store.negotiation(id).await?;
             let now = context.environment.now();
             let is_unanswered = negotiation.status_at(now) == Status::Open
-                && negotiation.offers.iter().all(|offer| offer.agent_id != agent);
+                && negotiation
+                    .offers
+                    .iter()
+                    .all(|offer| offer.agent_id != agent);
             let payload = BTreeMap::from([("session", negotiation.view(now))]);
             Ok(is_unanswered.then(|| (NEGOTIATION_STARTED, Json::of(&payload))))
         }
         Invitation::Channel(id) => {
             let channel = context.store.payment_channel(id).await?;
-            let own = channel.invitation().filter(|(invited, _)| *invited == agent);
+            let own = channel
+                .invitation()
+                .filter(|(invited, _)| *invited == agent);
             Ok(own.map(|(_, event)| (event, channel_payload(&channel))))
         }
     }

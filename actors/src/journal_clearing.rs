@@ -16,7 +16,10 @@ pub(crate) struct JournalClearing(Queue<Reply<(), StoreError>>);
 impl JournalClearing {
     pub fn start(store: Arc<dyn Store>, environment: &Environment, metrics: &Metrics) -> Self {
         Self(group_commit::start(
-            Clearer { store, pacer: Pacer::new(environment).into() },
+            Clearer {
+                store,
+                pacer: Pacer::new(environment).into(),
+            },
             Bounds::NONE,
             metrics,
         ))
@@ -39,7 +42,14 @@ impl Commit for Clearer {
     type Write = Reply<(), StoreError>;
 
     async fn commit(&self, callers: Vec<Self::Write>) {
-        let cleared = self.pacer.lock().await.run(self.store.clear_journals()).await;
-        callers.into_iter().for_each(|caller| caller.send(cleared.clone()));
+        let cleared = self
+            .pacer
+            .lock()
+            .await
+            .run(self.store.clear_journals())
+            .await;
+        callers
+            .into_iter()
+            .for_each(|caller| caller.send(cleared.clone()));
     }
 }

@@ -25,11 +25,17 @@ pub struct Maintenance {
 
 impl Maintenance {
     pub(crate) fn new(context: &Arc<Context>, stream_retention_ms: u64) -> Self {
-        Self { context: context.clone(), stream_retention_ms }
+        Self {
+            context: context.clone(),
+            stream_retention_ms,
+        }
     }
 
     pub async fn check_store(&self) -> StoreResult<()> {
-        self.context.store.check(self.context.environment.now()).await
+        self.context
+            .store
+            .check(self.context.environment.now())
+            .await
     }
 
     pub async fn clean_up(&self) -> StoreResult<()> {
@@ -42,7 +48,10 @@ impl Maintenance {
 
     /// Reports this node's clock, and reads those of the others.
     pub async fn compare_clocks(&self, clock: fn() -> Timestamp) -> StoreResult<Clocks> {
-        self.context.store.compare_clocks(&self.context.cluster.me().name, clock).await
+        self.context
+            .store
+            .compare_clocks(&self.context.cluster.me().name, clock)
+            .await
     }
 
     /// Gives the embedded store's free room back, until none is left or `stop` is cancelled.
@@ -53,7 +62,11 @@ impl Maintenance {
             has_shrunk = true;
         }
         // The file is cut when its log is written back.
-        if has_shrunk { self.context.store.clear_journals().await } else { Ok(()) }
+        if has_shrunk {
+            self.context.store.clear_journals().await
+        } else {
+            Ok(())
+        }
     }
 
     /// Deletes expired rows in batches, until none is left or `stop` is cancelled. A table that fails is logged, and
@@ -64,8 +77,10 @@ impl Maintenance {
         let stream_retention_ms = i64::try_from(self.stream_retention_ms).unwrap_or(i64::MAX);
         let streams = async {
             let run = self.context.expiry.begin(Expiry::Streams);
-            let (chunks, is_done) =
-                purge_all(stop, || store.purge_streams(before(stream_retention_ms), PURGE_ROWS_MAX)).await;
+            let (chunks, is_done) = purge_all(stop, || {
+                store.purge_streams(before(stream_retention_ms), PURGE_ROWS_MAX)
+            })
+            .await;
             if is_done {
                 run.end();
             }
@@ -73,18 +88,37 @@ impl Maintenance {
         };
         let others = async {
             [
-                purge_all(stop, || store.purge_credentials(before(ENDED_KEPT_MS), PURGE_ROWS_MAX)).await.0,
-                purge_all(stop, || store.purge_requests(before(idempotency::KEPT_MS), PURGE_ROWS_MAX))
+                purge_all(stop, || {
+                    store.purge_credentials(before(ENDED_KEPT_MS), PURGE_ROWS_MAX)
+                })
+                .await
+                .0,
+                purge_all(stop, || {
+                    store.purge_requests(before(idempotency::KEPT_MS), PURGE_ROWS_MAX)
+                })
+                .await
+                .0,
+                purge_all(stop, || store.purge_channels(now, PURGE_ROWS_MAX))
                     .await
                     .0,
-                purge_all(stop, || store.purge_channels(now, PURGE_ROWS_MAX)).await.0,
-                purge_all(stop, || store.purge_interventions(before(ENDED_KEPT_MS), PURGE_ROWS_MAX)).await.0,
+                purge_all(stop, || {
+                    store.purge_interventions(before(ENDED_KEPT_MS), PURGE_ROWS_MAX)
+                })
+                .await
+                .0,
             ]
         };
         // A backlog of streams can take hours, which the others must not wait for.
         let (chunks, [credentials, keys, messages, questions]) = tokio::join!(streams, others);
         if chunks + credentials + keys + messages + questions > 0 {
-            tracing::info!(chunks, credentials, keys, messages, questions, "purged expired rows");
+            tracing::info!(
+                chunks,
+                credentials,
+                keys,
+                messages,
+                questions,
+                "purged expired rows"
+            );
         }
     }
 }

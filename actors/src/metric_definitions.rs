@@ -134,7 +134,11 @@ pub struct Wakeups {
 impl Wakeups {
     fn register(registry: &mut Registry) -> Self {
         let family = Family::<[(&'static str, &'static str); 2], Counter>::default();
-        registry.register("wakeups", "Wake-ups of WebSockets and streams, by who woke them", family.clone());
+        registry.register(
+            "wakeups",
+            "Wake-ups of WebSockets and streams, by who woke them",
+            family.clone(),
+        );
         let series = |of, by| family.get_or_create(&[("of", of), ("by", by)]).clone();
         Self {
             connection_by_kernel: series("connection", "kernel"),

@@ -58,7 +58,9 @@ pub trait Listener: Send + Sync + 'static {
 
     /// Handles a batch of events in order.
     fn hear_all(&self, events: &[(Cow<'static, str>, Json)]) {
-        events.iter().for_each(|(event, payload)| self.hear(event, payload));
+        events
+            .iter()
+            .for_each(|(event, payload)| self.hear(event, payload));
     }
 }
 
@@ -90,10 +92,23 @@ struct Shard {
 }
 
 enum Command {
-    Subscribe { topic: SmolStr, outlet: Arc<Outlet> },
-    Listen { topic: SmolStr, listening: Listening },
-    Unsubscribe { topic: SmolStr, outlet: OutletId },
-    Publish { topic: SmolStr, event: Cow<'static, str>, payload: Json },
+    Subscribe {
+        topic: SmolStr,
+        outlet: Arc<Outlet>,
+    },
+    Listen {
+        topic: SmolStr,
+        listening: Listening,
+    },
+    Unsubscribe {
+        topic: SmolStr,
+        outlet: OutletId,
+    },
+    Publish {
+        topic: SmolStr,
+        event: Cow<'static, str>,
+        payload: Json,
+    },
 }
 
 /// Unsubscribes on drop.
@@ -114,7 +129,10 @@ impl Drop for Subscription {
                 table.waiting.remove(&topic);
             }
         }
-        let command = Command::Unsubscribe { outlet: self.outlet, topic: topic.clone() };
+        let command = Command::Unsubscribe {
+            outlet: self.outlet,
+            topic: topic.clone(),
+        };
         // The inbox is closed only during shutdown.
         let _closed = self.pubsub.shard(&topic).inbox.push_always(command);
     }
@@ -133,7 +151,13 @@ impl PubSub {
             })
         };
         let shards = (0..shards.max(1)).map(|_| shard()).collect();
-        Self { shards, is_clustered: !cluster.is_alone(), cluster, interests: Mutex::default(), metrics }
+        Self {
+            shards,
+            is_clustered: !cluster.is_alone(),
+            cluster,
+            interests: Mutex::default(),
+            metrics,
+        }
     }
 
     /// One child spec per shard.
@@ -145,7 +169,10 @@ impl PubSub {
     /// may not know of the subscription yet.
     pub async fn subscribe(self: &Arc<Self>, topic: &str, outlet: &Arc<Outlet>) -> Subscription {
         let topic = SmolStr::from(topic);
-        let command = Command::Subscribe { topic: topic.clone(), outlet: outlet.clone() };
+        let command = Command::Subscribe {
+            topic: topic.clone(),
+            outlet: outlet.clone(),
+        };
         self.enter(topic, outlet.id(), command).await
     }
 
@@ -157,11 +184,19 @@ impl PubSub {
         listener: Arc<dyn Listener>,
     ) -> Subscription {
         let topic: SmolStr = topic.into();
-        let command = Command::Listen { topic: topic.clone(), listening: Listening { outlet, listener } };
+        let command = Command::Listen {
+            topic: topic.clone(),
+            listening: Listening { outlet, listener },
+        };
         self.enter(topic, outlet, command).await
     }
 
-    async fn enter(self: &Arc<Self>, topic: SmolStr, outlet: OutletId, command: Command) -> Subscription {
+    async fn enter(
+        self: &Arc<Self>,
+        topic: SmolStr,
+        outlet: OutletId,
+        command: Command,
+    ) -> Subscription {
         let shard = self.shard(&topic);
         shard.subscribing.fetch_add(1, Ordering::SeqCst);
         let _closed = shard.inbox.push_always(command);
@@ -177,7 +212,11 @@ impl PubSub {
         } else {
             None
         };
-        let subscription = Subscription { pubsub: self.clone(), topic, outlet };
+        let subscription = Subscription {
+            pubsub: self.clone(),
+            topic,
+            outlet,
+        };
         if let Some(known) = waits {
             // The sender is never dropped unanswered while the topic has a subscriber.
             let _known = known.await;
@@ -212,7 +251,14 @@ impl PubSub {
         let nodes = self.recipients(topic);
         if !nodes.is_empty() {
             let (topic, event, payload) = (topic.into(), event.into(), payload.clone());
-            let dropped = self.cluster.send_each(&nodes, Message::Publish { topic, event, payload });
+            let dropped = self.cluster.send_each(
+                &nodes,
+                Message::Publish {
+                    topic,
+                    event,
+                    payload,
+                },
+            );
             self.metrics.publications_dropped.inc_by(dropped as u64);
         }
         nodes.len()
@@ -221,11 +267,19 @@ impl PubSub {
     /// The other nodes with subscribers to a topic.
     #[must_use]
     pub fn wanted_by(&self, topic: &str) -> Vec<NodeKey> {
-        if self.is_clustered { self.interests.lock().interests.wanted_by(topic).to_vec() } else { Vec::new() }
+        if self.is_clustered {
+            self.interests.lock().interests.wanted_by(topic).to_vec()
+        } else {
+            Vec::new()
+        }
     }
 
     fn recipients(&self, topic: &str) -> Vec<NodeKey> {
-        if self.is_clustered { self.interests.lock().interests.recipients(topic) } else { Vec::new() }
+        if self.is_clustered {
+            self.interests.lock().interests.recipients(topic)
+        } else {
+            Vec::new()
+        }
     }
 
     /// False only if nobody would receive a publication.
@@ -247,7 +301,11 @@ impl PubSub {
     pub fn node_up(&self, node: &NodeKey) {
         let mut table = self.interests.lock();
         let all = table.interests.tell_all(node);
-        self.tell(all.into_iter().map(|interest| (node.clone(), interest)).collect());
+        self.tell(
+            all.into_iter()
+                .map(|interest| (node.clone(), interest))
+                .collect(),
+        );
     }
 
     pub fn node_down(&self, node: &NodeKey) {
@@ -265,9 +323,13 @@ impl PubSub {
         }
         if interest.token != 0 {
             // A node that has gone down needs no acknowledgement.
-            let _gone = self
-                .cluster
-                .send(node, Message::InterestNoted { token: interest.token, knows_wildcard: true });
+            let _gone = self.cluster.send(
+                node,
+                Message::InterestNoted {
+                    token: interest.token,
+                    knows_wildcard: true,
+                },
+            );
         }
     }
 
@@ -297,7 +359,15 @@ impl PubSub {
     pub fn publish_here(&self, topic: SmolStr, event: Cow<'static, str>, payload: Json) {
         self.metrics.published.inc();
         let shard = self.shard(&topic);
-        if shard.inbox.push(Command::Publish { topic, event, payload }).is_err() {
+        if shard
+            .inbox
+            .push(Command::Publish {
+                topic,
+                event,
+                payload,
+            })
+            .is_err()
+        {
             self.metrics.publications_dropped.inc();
             tracing::warn!("a broadcast was dropped because the delivery queue is full");
         }
@@ -305,8 +375,12 @@ impl PubSub {
 
     /// Updates the set of suspect nodes, which joins do not wait for.
     pub fn members_changed(&self, members: &Members) {
-        let suspects: BTreeSet<NodeKey> =
-            members.nodes.iter().filter(|member| member.suspect).map(|member| member.key.clone()).collect();
+        let suspects: BTreeSet<NodeKey> = members
+            .nodes
+            .iter()
+            .filter(|member| member.suspect)
+            .map(|member| member.key.clone())
+            .collect();
         let mut table = self.interests.lock();
         let known = table.interests.suspects(&suspects);
         table.answer(known);
@@ -329,7 +403,11 @@ impl PubSub {
 
 impl Table {
     fn answer(&mut self, known: Vec<SmolStr>) {
-        for waiting in known.iter().filter_map(|topic| self.waiting.remove(topic)).flatten() {
+        for waiting in known
+            .iter()
+            .filter_map(|topic| self.waiting.remove(topic))
+            .flatten()
+        {
             // Fails only if the subscriber has left.
             let _left = waiting.send(());
         }
@@ -340,8 +418,14 @@ impl Shard {
     /// Never waits: the shard holds these locks while it delivers.
     fn may_have_subscribers(&self, topic: &str) -> bool {
         self.subscribing.load(Ordering::SeqCst) > 0
-            || self.topics.try_lock().is_none_or(|topics| topics.contains_key(topic))
-            || self.listening.try_lock().is_none_or(|listening| listening.contains_key(topic))
+            || self
+                .topics
+                .try_lock()
+                .is_none_or(|topics| topics.contains_key(topic))
+            || self
+                .listening
+                .try_lock()
+                .is_none_or(|listening| listening.contains_key(topic))
     }
 
     fn work(&self) {
@@ -350,7 +434,11 @@ impl Shard {
         let mut waiting: HashMap<SmolStr, Vec<(Cow<'static, str>, Json)>> = HashMap::new();
         for command in commands {
             match command {
-                Command::Publish { topic, event, payload } => {
+                Command::Publish {
+                    topic,
+                    event,
+                    payload,
+                } => {
                     waiting.entry(topic).or_default().push((event, payload));
                 }
                 Command::Subscribe { topic, outlet } => {
@@ -360,7 +448,11 @@ impl Shard {
                 }
                 Command::Listen { topic, listening } => {
                     self.deliver(&mut topics, &mut waiting, &topic);
-                    self.listening.lock().entry(topic).or_default().insert(listening);
+                    self.listening
+                        .lock()
+                        .entry(topic)
+                        .or_default()
+                        .insert(listening);
                     self.subscribing.fetch_sub(1, Ordering::SeqCst);
                 }
                 Command::Unsubscribe { topic, outlet } => {
@@ -382,7 +474,9 @@ impl Shard {
 
     fn stop_listening(&self, topic: &SmolStr, outlet: OutletId) {
         let mut listening = self.listening.lock();
-        let left = listening.get_mut(topic).and_then(|listening| listening.remove(outlet));
+        let left = listening
+            .get_mut(topic)
+            .and_then(|listening| listening.remove(outlet));
         if listening.get(topic).is_some_and(Roster::is_empty) {
             listening.remove(topic);
         }
@@ -398,13 +492,17 @@ impl Shard {
         waiting: &mut HashMap<SmolStr, Vec<(Cow<'static, str>, Json)>>,
         topic: &SmolStr,
     ) {
-        let Some(events) = waiting.remove(topic) else { return };
+        let Some(events) = waiting.remove(topic) else {
+            return;
+        };
         if let Some(listening) = self.listening.lock().get(topic) {
             for one in listening.iter() {
                 one.listener.hear_all(&events);
             }
         }
-        let Some(outlets) = topics.get_mut(topic) else { return };
+        let Some(outlets) = topics.get_mut(topic) else {
+            return;
+        };
         if events.iter().any(|(name, _)| name == event::CLOSE) {
             // This event name is reserved for `dismiss`.
             outlets.retain_mut(|outlet| {
@@ -413,18 +511,29 @@ impl Shard {
             });
             return;
         }
-        let events = events.iter().map(|(event, payload)| (&**event, payload.clone())).collect();
+        let events = events
+            .iter()
+            .map(|(event, payload)| (&**event, payload.clone()))
+            .collect();
         broadcast(without_part(topic), events, outlets, &self.metrics);
     }
 }
 
 /// Sends events with one write per outlet. Removes closed outlets, and closes connections whose queue is full.
-fn broadcast(topic: &str, events: Vec<(&str, Json)>, outlets: &mut Roster<Arc<Outlet>>, metrics: &Metrics) {
+fn broadcast(
+    topic: &str,
+    events: Vec<(&str, Json)>,
+    outlets: &mut Roster<Arc<Outlet>>,
+    metrics: &Metrics,
+) {
     let count = events.len() as u64;
     let mut burst = Burst::new(topic, events);
     batch::scope(|| {
         outlets.retain_mut(|outlet| {
-            close_if_full(outlet.write(Class::Broadcast, &[burst.broadcast(outlet)]), outlet)
+            close_if_full(
+                outlet.write(Class::Broadcast, &[burst.broadcast(outlet)]),
+                outlet,
+            )
         })
     });
     metrics.delivered.inc_by(count * outlets.len() as u64);
@@ -433,7 +542,9 @@ fn broadcast(topic: &str, events: Vec<(&str, Json)>, outlets: &mut Roster<Arc<Ou
 /// Returns whether the write was taken.
 fn close_if_full(outcome: Outcome, outlet: &Outlet) -> bool {
     if outcome == Outcome::Full {
-        outlet.sink().close(CloseCode::Overloaded, "the client is reading too slowly");
+        outlet
+            .sink()
+            .close(CloseCode::Overloaded, "the client is reading too slowly");
     }
     outcome == Outcome::Taken
 }

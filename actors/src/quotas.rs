@@ -66,7 +66,11 @@ pub struct Quotas {
 }
 
 impl Quotas {
-    pub(crate) fn new(store: Arc<dyn Store>, environment: Environment, limits: Arc<Limits>) -> Arc<Self> {
+    pub(crate) fn new(
+        store: Arc<dyn Store>,
+        environment: Environment,
+        limits: Arc<Limits>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             store,
             environment,
@@ -94,20 +98,32 @@ impl Quotas {
     /// Has an owner counted again, because rows were deleted or have changed hands.
     pub fn changed(&self, owner: QuotaOwner) {
         self.add(owner, 0);
-        self.usage.with(&owner, |usage| (usage.bytes.paused_until_ms, usage.is_counted_full) = (0, false));
+        self.usage.with(&owner, |usage| {
+            (usage.bytes.paused_until_ms, usage.is_counted_full) = (0, false)
+        });
     }
 
     /// Like [`Self::changed`], for the owners of these agents. If they cannot be read, a periodic count makes up for it.
     pub(crate) async fn changed_for_agents(&self, agents: BTreeSet<AgentId>) {
-        let found = self.store.candidates(Vec::from_iter(agents), self.environment.now()).await;
-        found.into_iter().flatten().for_each(|(_, candidate)| self.changed(candidate.agent.owner));
+        let found = self
+            .store
+            .candidates(Vec::from_iter(agents), self.environment.now())
+            .await;
+        found
+            .into_iter()
+            .flatten()
+            .for_each(|(_, candidate)| self.changed(candidate.agent.owner));
     }
 
     /// Notes the bytes of new work, or refuses it if the owner is at the quota.
     pub async fn admit(self: &Arc<Self>, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
         if self.needs_refresh(owner) {
             let _slow = tokio::time::timeout(WAIT_MAX, async {
-                let guard = self.usage.upsert(owner, |usage| usage.refreshing.clone()).lock_owned().await;
+                let guard = self
+                    .usage
+                    .upsert(owner, |usage| usage.refreshing.clone())
+                    .lock_owned()
+                    .await;
                 self.spawn_refresh(owner, guard).await
             })
             .await;
@@ -118,7 +134,10 @@ impl Quotas {
     /// Like [`Self::admit`], for a caller that cannot wait for a count, and is therefore admitted until one has ended.
     pub fn admit_at_once(self: &Arc<Self>, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
         if self.needs_refresh(owner)
-            && let Ok(guard) = self.usage.upsert(owner, |usage| usage.refreshing.clone()).try_lock_owned()
+            && let Ok(guard) = self
+                .usage
+                .upsert(owner, |usage| usage.refreshing.clone())
+                .try_lock_owned()
         {
             self.spawn_refresh(owner, guard);
         }
@@ -130,8 +149,14 @@ impl Quotas {
     }
 
     /// For what running work adds in order to finish. That may pass the quota, but not without end.
-    pub async fn admit_running(self: &Arc<Self>, owner: QuotaOwner, bytes: usize) -> Result<(), Refusal> {
-        let Err(refusal) = self.admit(owner, bytes).await else { return Ok(()) };
+    pub async fn admit_running(
+        self: &Arc<Self>,
+        owner: QuotaOwner,
+        bytes: usize,
+    ) -> Result<(), Refusal> {
+        let Err(refusal) = self.admit(owner, bytes).await else {
+            return Ok(());
+        };
         let quota = self.of(owner).map_or(0, |limit| limit.value);
         if self.estimate(owner).total().saturating_sub(quota) >= quota.max(EXCESS_BYTES_MIN) {
             return Err(refusal);
@@ -160,11 +185,15 @@ impl Quotas {
 
     /// The owner's quota, if the estimate has reached it.
     fn reached(&self, owner: QuotaOwner) -> Option<Limit<u64>> {
-        self.of(owner).filter(|limit| self.estimate(owner).total() >= limit.value)
+        self.of(owner)
+            .filter(|limit| self.estimate(owner).total() >= limit.value)
     }
 
     fn estimate(&self, owner: QuotaOwner) -> Estimate {
-        let mut bytes = self.usage.with(&owner, |usage| usage.bytes).unwrap_or_default();
+        let mut bytes = self
+            .usage
+            .with(&owner, |usage| usage.bytes)
+            .unwrap_or_default();
         bytes.add(self.added.lock().get(&owner).copied().unwrap_or(0));
         bytes
     }
@@ -172,7 +201,10 @@ impl Quotas {
     fn needs_refresh(&self, owner: QuotaOwner) -> bool {
         self.of(owner).is_some_and(|limit| {
             let bytes = self.estimate(owner);
-            bytes.needs_count(bytes.total() >= limit.value, self.environment.monotonic_ms())
+            bytes.needs_count(
+                bytes.total() >= limit.value,
+                self.environment.monotonic_ms(),
+            )
         })
     }
 
@@ -191,7 +223,10 @@ impl Quotas {
     }
 
     async fn refresh(&self, owner: QuotaOwner) -> StoreResult<()> {
-        if self.estimate(owner).is_expired(self.environment.monotonic_ms()) {
+        if self
+            .estimate(owner)
+            .is_expired(self.environment.monotonic_ms())
+        {
             self.read(owner).await?;
         }
         let began_ms = self.environment.monotonic_ms();
@@ -205,18 +240,22 @@ impl Quotas {
             counted = self.count(owner, CountReason::BeforeRefusal).await;
         }
         let ended_ms = self.environment.monotonic_ms();
-        self.usage.with(&owner, |usage| usage.bytes.pause_after_count(ended_ms - began_ms, ended_ms));
+        self.usage.with(&owner, |usage| {
+            usage.bytes.pause_after_count(ended_ms - began_ms, ended_ms)
+        });
         counted
     }
 
     async fn read(&self, owner: QuotaOwner) -> StoreResult<()> {
         // First, so that other requests do not wait for it.
-        self.usage
-            .with(&owner, |usage| usage.bytes.expires_at_ms = self.environment.monotonic_ms() + FRESH_MS);
+        self.usage.with(&owner, |usage| {
+            usage.bytes.expires_at_ms = self.environment.monotonic_ms() + FRESH_MS
+        });
         // Wait for a running flush, or the bytes on their way to the store would be in neither sum.
         let _flushed = self.flushing.lock().await;
         let bytes = self.store.stored_bytes(owner).await?;
-        self.usage.with(&owner, |usage| usage.bytes.set_count(bytes));
+        self.usage
+            .with(&owner, |usage| usage.bytes.set_count(bytes));
         Ok(())
     }
 
@@ -230,14 +269,24 @@ impl Quotas {
                 usage.recent_bytes += bytes;
             });
         }
-        if added.is_empty() { Ok(()) } else { self.store.add_usage(added).await }
+        if added.is_empty() {
+            Ok(())
+        } else {
+            self.store.add_usage(added).await
+        }
     }
 
     async fn count(&self, owner: QuotaOwner, reason: CountReason) -> StoreResult<()> {
         self.flush().await?;
-        let before = self.store.begin_count(owner, self.environment.now().plus_ms(COUNT_TIMEOUT_MS)).await?;
+        let before = self
+            .store
+            .begin_count(owner, self.environment.now().plus_ms(COUNT_TIMEOUT_MS))
+            .await?;
         let began_ms = self.environment.monotonic_ms();
-        let recent = self.usage.with(&owner, |usage| std::mem::take(&mut usage.recent_bytes)).unwrap_or(0);
+        let recent = self
+            .usage
+            .with(&owner, |usage| std::mem::take(&mut usage.recent_bytes))
+            .unwrap_or(0);
         let counted = self.store.count_bytes(owner).await?;
         // A write is estimated before it commits, so the count may have missed it. Recent estimates therefore last until
         // the next count. A refusal must not rely on them, because the owner may just have deleted that data.
@@ -253,9 +302,21 @@ impl Quotas {
         let at = self.environment.now();
         let [earliest_at, due_at] = [CHANGED_EVERY_MS, UNCHANGED_EVERY_MS]
             .map(|least_ms| at.plus_ms(least_ms.max(pause_ms).cast_signed()));
-        self.store.save_count(owner, Count { before, bytes, at, earliest_at, due_at }).await?;
+        self.store
+            .save_count(
+                owner,
+                Count {
+                    before,
+                    bytes,
+                    at,
+                    earliest_at,
+                    due_at,
+                },
+            )
+            .await?;
         let is_full = self.of(owner).is_some_and(|limit| counted >= limit.value);
-        self.usage.with(&owner, |usage| usage.is_counted_full = is_full);
+        self.usage
+            .with(&owner, |usage| usage.is_counted_full = is_full);
         self.read(owner).await
     }
 
@@ -269,6 +330,8 @@ impl Quotas {
     }
 
     pub async fn totals(&self) -> StoreResult<UsageTotals> {
-        self.store.usage_totals(self.limits.stored_bytes_per_owner_max).await
+        self.store
+            .usage_totals(self.limits.stored_bytes_per_owner_max)
+            .await
     }
 }

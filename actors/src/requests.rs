@@ -59,7 +59,9 @@ struct InConversation {
 impl InConversation {
     fn id(&self, client: AgentId, limits: &Limits) -> Result<ConversationId, Refusal> {
         let owner = ConversationOwner::new(client, self.external_client.clone(), limits)?;
-        owner.conversation(&self.conversation).map_err(|refusal| refusal.named("conversation"))
+        owner
+            .conversation(&self.conversation)
+            .map_err(|refusal| refusal.named("conversation"))
     }
 }
 
@@ -87,7 +89,13 @@ impl AgentRequest {
                         .view(),
                 )
             }
-            Self::Answer => Json::of(&core.tasks.replies.answer(requester, task()?, read(payload)?).await?),
+            Self::Answer => Json::of(
+                &core
+                    .tasks
+                    .replies
+                    .answer(requester, task()?, read(payload)?)
+                    .await?,
+            ),
             Self::Message => Json::of(
                 &core
                     .tasks
@@ -96,15 +104,27 @@ impl AgentRequest {
                     .await?,
             ),
             Self::Cancel => Json::of(
-                &core.tasks.cancellation.withdraw(requester, task()?, read(payload)?).await?.client_view(),
+                &core
+                    .tasks
+                    .cancellation
+                    .withdraw(requester, task()?, read(payload)?)
+                    .await?
+                    .client_view(),
             ),
             Self::History => {
                 let params: HistoryParams = read(payload)?;
                 let page = core
                     .conversations
-                    .history_of_task(requester, params.task_id, Window::default(), params.page(&core.limits))
+                    .history_of_task(
+                        requester,
+                        params.task_id,
+                        Window::default(),
+                        params.page(&core.limits),
+                    )
                     .await?;
-                Json::of(&HistoryPage::from(core.conversations.present(page, FileForm::Inline).await?))
+                Json::of(&HistoryPage::from(
+                    core.conversations.present(page, FileForm::Inline).await?,
+                ))
             }
             Self::SendTurn => {
                 let named: InConversation = read_object(payload)?;
@@ -123,13 +143,21 @@ impl AgentRequest {
                 Json::of(&json!({ "cancelled": cancelled }))
             }
             Self::ListConversations => list_conversations(core, agent.id, payload).await?,
-            Self::GetConversation => Json::of(&core.conversations.get(conversation()?).await?.view()),
-            Self::UpdateConversation => {
-                Json::of(&core.conversations.patch(conversation()?, read(payload)?).await?.view())
+            Self::GetConversation => {
+                Json::of(&core.conversations.get(conversation()?).await?.view())
             }
-            Self::DeleteConversation => {
-                core.conversations.delete(conversation()?).await.map(|()| Json::empty_object())?
-            }
+            Self::UpdateConversation => Json::of(
+                &core
+                    .conversations
+                    .patch(conversation()?, read(payload)?)
+                    .await?
+                    .view(),
+            ),
+            Self::DeleteConversation => core
+                .conversations
+                .delete(conversation()?)
+                .await
+                .map(|()| Json::empty_object())?,
         })
     }
 }
@@ -146,14 +174,27 @@ async fn list_conversations(core: &Core, agent: AgentId, payload: &str) -> Resul
         conversations: Vec<ConversationView>,
         cursor: Option<TaskId>,
     }
-    let List { external_client, search, cursor } = read(payload)?;
+    let List {
+        external_client,
+        search,
+        cursor,
+    } = read(payload)?;
     let owner = ConversationOwner::new(agent, external_client, &core.limits)?;
-    let request =
-        PageRequest { limit: core.limits.page_items_default, after: cursor.map(|turn| *turn.as_bytes()) };
+    let request = PageRequest {
+        limit: core.limits.page_items_default,
+        after: cursor.map(|turn| *turn.as_bytes()),
+    };
     let page = core
         .conversations
-        .list(ListRequest { owner, search: search.as_deref().and_then(TitleSearch::new), page: request })
+        .list(ListRequest {
+            owner,
+            search: search.as_deref().and_then(TitleSearch::new),
+            page: request,
+        })
         .await?;
     let conversations = page.items.iter().map(Conversation::view).collect();
-    Ok(Json::of(&Listed { conversations, cursor: page.next.map(TaskId::from_bytes) }))
+    Ok(Json::of(&Listed {
+        conversations,
+        cursor: page.next.map(TaskId::from_bytes),
+    }))
 }

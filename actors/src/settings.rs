@@ -33,7 +33,11 @@ pub struct LedgerSettings {
 
 impl Default for LedgerSettings {
     fn default() -> Self {
-        Self { currency: "USD".into(), platform_fee_bps: 0, required: false }
+        Self {
+            currency: "USD".into(),
+            platform_fee_bps: 0,
+            required: false,
+        }
     }
 }
 
@@ -182,6 +186,9 @@ pub struct FigureSettings {
 
 impl Default for FigureSettings {
     fn default() -> Self {
-        Self { global: FigureAudience::Everybody, global_money: FigureAudience::Operator }
+        Self {
+            global: FigureAudience::Everybody,
+            global_money: FigureAudience::Operator,
+        }
     }
 }

@@ -24,7 +24,9 @@ use muster_protocol::reports::analytics::Event;
 use muster_protocol::teams::{
     Action, Change, Command, Entry, EntryKind, EscalationRequest, Team, TeamEvent, VoteRequest,
 };
-use muster_protocol::wire::topic::{agent_topic, event, hirer_topic, team_member_topic, team_topic};
+use muster_protocol::wire::topic::{
+    agent_topic, event, hirer_topic, team_member_topic, team_topic,
+};
 use serde::Deserialize;
 
 use crate::agents::counterpart::{takes_no_work, unknown};
@@ -77,7 +79,13 @@ impl Rules for TeamRules {
         let writes = self.effects.of_team(before, change).await?;
         self.context
             .store
-            .save_team(team, entries, limits.team_entries_max, limits.team_entries_bytes_max, writes.clone())
+            .save_team(
+                team,
+                entries,
+                limits.team_entries_max,
+                limits.team_entries_bytes_max,
+                writes.clone(),
+            )
             .await?;
         self.effects.announce(&writes);
         Ok(change.team.clone())
@@ -86,7 +94,9 @@ impl Rules for TeamRules {
     fn tell(&self, after: &Team, change: &Change) {
         let topic = team_topic(after.id);
         for (told, payload) in &change.told {
-            self.context.pubsub.publish(&topic, event_of(*told), payload.clone());
+            self.context
+                .pubsub
+                .publish(&topic, event_of(*told), payload.clone());
         }
     }
 
@@ -136,11 +146,21 @@ struct EntryReply {
 
 impl Teams {
     pub fn new(context: &Arc<Context>, effects: Arc<DealEffects>) -> Self {
-        let (live_max, buckets) =
-            (limit!(context.limits, sessions_live_max), Buckets::new(context.limits.team_actions_per_agent));
-        let rules = TeamRules { context: context.clone(), effects };
+        let (live_max, buckets) = (
+            limit!(context.limits, sessions_live_max),
+            Buckets::new(context.limits.team_actions_per_agent),
+        );
+        let rules = TeamRules {
+            context: context.clone(),
+            effects,
+        };
         Self {
-            sessions: Sessions::new(rules, live_max, context.environment.clone(), context.metrics.clone()),
+            sessions: Sessions::new(
+                rules,
+                live_max,
+                context.environment.clone(),
+                context.metrics.clone(),
+            ),
             context: context.clone(),
             buckets,
         }
@@ -153,7 +173,10 @@ impl Teams {
 
     /// Indexes a batch of the entries that predate the index.
     pub async fn index_older_entries(&self) -> Result<(), Refusal> {
-        self.context.store.index_team_entries(INDEXED_AT_ONCE).await?;
+        self.context
+            .store
+            .index_team_entries(INDEXED_AT_ONCE)
+            .await?;
         Ok(())
     }
 
@@ -164,12 +187,19 @@ impl Teams {
 
     /// Closes a vote that is past its deadline, and withdraws any other.
     pub(crate) async fn end_vote(&self, team: TeamId, vote: VoteId) -> Result<(), Refusal> {
-        self.sessions.ask(team, Command::Withdraw(vote)).await.map(drop)
+        self.sessions
+            .ask(team, Command::Withdraw(vote))
+            .await
+            .map(drop)
     }
 
     fn within_rate(&self, agent: AgentId) -> Result<(), Refusal> {
-        let taken = self.buckets.take(agent, self.context.environment.monotonic_ms());
-        taken.map_err(|wait_ms| limit!(self.context.limits, team_actions_per_agent).exceeded(wait_ms))
+        let taken = self
+            .buckets
+            .take(agent, self.context.environment.monotonic_ms());
+        taken.map_err(|wait_ms| {
+            limit!(self.context.limits, team_actions_per_agent).exceeded(wait_ms)
+        })
     }
 
     /// # Errors
@@ -189,19 +219,30 @@ impl Teams {
         let request = Json::of(&(&name, others));
         let created_with = key.map(|key| short_hash(&[&key, request.as_bytes()]));
         if let Some(key) = created_with
-            && let Some(first) =
-                self.context.store.team_created_with(owner, key, now.plus_ms(-KEPT_MS)).await?
+            && let Some(first) = self
+                .context
+                .store
+                .team_created_with(owner, key, now.plus_ms(-KEPT_MS))
+                .await?
         {
             return Ok(first);
         }
         let id = TeamId::new(now, self.context.environment.id_entropy());
-        let team = Team { created_with, ..Team::new(id, name, owner, others, now, &rules.context.limits)? };
+        let team = Team {
+            created_with,
+            ..Team::new(id, name, owner, others, now, &rules.context.limits)?
+        };
         for member in &team.members {
             self.check_member(owner, *member).await?;
         }
         self.admit(owner, 0).await?;
         let limit = limit!(rules.context.limits, teams_per_agent_max);
-        rules.context.store.create_team(team.clone(), limit.value).await.map_err(|error| error.at(limit))?;
+        rules
+            .context
+            .store
+            .create_team(team.clone(), limit.value)
+            .await
+            .map_err(|error| error.at(limit))?;
         for member in &team.members {
             self.tell_joined(&team, *member);
         }
@@ -212,7 +253,10 @@ impl Teams {
     async fn admit(&self, owner: AgentId, content_bytes: usize) -> Result<(), Refusal> {
         self.context
             .quotas
-            .admit(self.context.store.agent(owner).await?.owner, RECORD_BYTES + content_bytes)
+            .admit(
+                self.context.store.agent(owner).await?.owner,
+                RECORD_BYTES + content_bytes,
+            )
             .await
     }
 
@@ -232,8 +276,14 @@ impl Teams {
                 return Err(takes_no_work("member_agent_ids"));
             }
         }
-        let blocked = store.blocked_pairs(owner, self.context.environment.now()).await?;
-        if blocked.contains_key(&agent) { Err(unknown()) } else { Ok(()) }
+        let blocked = store
+            .blocked_pairs(owner, self.context.environment.now())
+            .await?;
+        if blocked.contains_key(&agent) {
+            Err(unknown())
+        } else {
+            Ok(())
+        }
     }
 
     fn tell_joined(&self, team: &Team, member: AgentId) {
@@ -281,7 +331,11 @@ impl Teams {
         self.within_rate(by)?;
         self.of_member(id, by).await?;
         let answer = self.sessions.ask(id, Command::Remove { by, agent }).await?;
-        self.sessions.rules().context.pubsub.dismiss(&team_member_topic(id, agent));
+        self.sessions
+            .rules()
+            .context
+            .pubsub
+            .dismiss(&team_member_topic(id, agent));
         Ok(answer)
     }
 
@@ -294,19 +348,38 @@ impl Teams {
         let now = self.context.environment.now();
         let entry = EntryId::new(now, self.context.environment.id_entropy());
         if let Action::Resolve(request) = &action {
-            let found = self.entry(id, EntryKind::Escalation, request.escalation_id).await?;
+            let found = self
+                .entry(id, EntryKind::Escalation, request.escalation_id)
+                .await?;
             if found.is_none() {
                 let message = "there is no such escalation";
-                return Err(Refusal::field(ErrorCode::NotFound, "escalation_id", message));
+                return Err(Refusal::field(
+                    ErrorCode::NotFound,
+                    "escalation_id",
+                    message,
+                ));
             }
         }
         if let Action::OpenVote(_, VoteRequest { key: Some(key), .. }) = &action {
             check_key(key, &self.context.limits).map_err(|refusal| refusal.named("key"))?;
             self.context.upgrades.require(Feature::DealKeys).await?;
         }
-        if let Action::OpenVote(_, request @ VoteRequest { waiting_task_id: Some(_), .. }) = &mut action {
+        if let Action::OpenVote(
+            _,
+            request @ VoteRequest {
+                waiting_task_id: Some(_),
+                ..
+            },
+        ) = &mut action
+        {
             self.context.upgrades.require(Feature::Handlers).await?;
-            request.opener_abstains = !self.context.store.agent(by).await?.handlers.has_trigger(ON_VOTE);
+            request.opener_abstains = !self
+                .context
+                .store
+                .agent(by)
+                .await?
+                .handlers
+                .has_trigger(ON_VOTE);
         }
         if let Action::Escalate(EscalationRequest { key: Some(key), .. }) = &action {
             check_key(key, &self.context.limits).map_err(|refusal| refusal.named("key"))?;
@@ -328,7 +401,10 @@ impl Teams {
             Action::Escalate(request) => Some((request.reason.clone(), request.severity)),
             _ => None,
         };
-        let answer = self.sessions.ask(id, Command::Act { by, entry, action }).await?;
+        let answer = self
+            .sessions
+            .ask(id, Command::Act { by, entry, action })
+            .await?;
         if let Some((reason, severity)) = escalated {
             let kept: EntryReply = answer.parse().map_err(|_| ErrorCode::Internal)?;
             if kept.duplicate {
@@ -346,11 +422,21 @@ impl Teams {
         Ok(answer)
     }
 
-    async fn entry(&self, team: TeamId, kind: EntryKind, id: EntryId) -> Result<Option<Entry>, Refusal> {
+    async fn entry(
+        &self,
+        team: TeamId,
+        kind: EntryKind,
+        id: EntryId,
+    ) -> Result<Option<Entry>, Refusal> {
         // Lists are newest first, so the entry is the first one after its id's successor.
-        let page = PageRequest { limit: 1, after: Some(*id.successor().as_bytes()) };
+        let page = PageRequest {
+            limit: 1,
+            after: Some(*id.successor().as_bytes()),
+        };
         let store = &self.sessions.rules().context.store;
-        let found = store.team_entries(team, Some(kind), Vec::new(), page).await?;
+        let found = store
+            .team_entries(team, Some(kind), Vec::new(), page)
+            .await?;
         Ok(found.items.into_iter().find(|entry| entry.id == id))
     }
 
@@ -368,9 +454,17 @@ impl Teams {
     ) -> Result<Json, Refusal> {
         self.within_rate(by)?;
         self.of_member(id, by).await?;
-        let RewardRequest { id: knowledge, amount, reference } = request;
+        let RewardRequest {
+            id: knowledge,
+            amount,
+            reference,
+        } = request;
         let Some(entry) = self.entry(id, EntryKind::Knowledge, knowledge).await? else {
-            return Err(Refusal::field(ErrorCode::NotFound, "id", "there is no such knowledge entry"));
+            return Err(Refusal::field(
+                ErrorCode::NotFound,
+                "id",
+                "there is no such knowledge entry",
+            ));
         };
         let order = Order { amount, reference };
         let posted = ledger.reward(knowledge, by, entry.author, order).await?;
@@ -385,7 +479,11 @@ impl Teams {
         let told = Json::of(&told);
         if let Some(paid) = posted.entry.paid() {
             let (agent, amount) = (paid.to, paid.earned());
-            analytics.record(Event::Earned { agent, capability: CAPABILITY, amount });
+            analytics.record(Event::Earned {
+                agent,
+                capability: CAPABILITY,
+                amount,
+            });
         }
         self.sessions.rules().context.pubsub.publish(
             &team_topic(id),
@@ -401,11 +499,18 @@ impl Teams {
             Ok(team) => team.owner,
             Err(refusal) => return tracing::warn!(%refusal, "cannot read a team's owner"),
         };
-        rules.context.pubsub.publish(&agent_topic(owner), event::TEAM_ESCALATED, payload.clone());
+        rules
+            .context
+            .pubsub
+            .publish(&agent_topic(owner), event::TEAM_ESCALATED, payload.clone());
         match rules.context.store.agent(owner).await {
             Ok(agent) => {
                 if let Some(user) = agent.owner {
-                    rules.context.pubsub.publish(&hirer_topic(user), event::TEAM_ESCALATED, payload);
+                    rules.context.pubsub.publish(
+                        &hirer_topic(user),
+                        event::TEAM_ESCALATED,
+                        payload,
+                    );
                 }
             }
             Err(error) => tracing::warn!(%error, "cannot read an agent's owner"),
@@ -413,7 +518,13 @@ impl Teams {
     }
 
     pub async fn of(&self, agent: AgentId, page: PageRequest) -> Result<Page<Team>, Refusal> {
-        self.sessions.rules().context.store.teams_of(agent, page).await.map_err(Refusal::from)
+        self.sessions
+            .rules()
+            .context
+            .store
+            .teams_of(agent, page)
+            .await
+            .map_err(Refusal::from)
     }
 
     /// Lists a team's entries for one of its members.
@@ -429,7 +540,13 @@ impl Teams {
         page: PageRequest,
     ) -> Result<Page<Entry>, Refusal> {
         self.of_member(id, agent).await?;
-        self.sessions.rules().context.store.team_entries(id, kind, terms, page).await.map_err(Refusal::from)
+        self.sessions
+            .rules()
+            .context
+            .store
+            .team_entries(id, kind, terms, page)
+            .await
+            .map_err(Refusal::from)
     }
 
     /// Clock and randomness for generating ids.

@@ -18,13 +18,21 @@ pub struct UpgradeGate {
 impl UpgradeGate {
     #[must_use]
     pub fn new(store: Arc<dyn Store>, is_single_node: bool) -> Self {
-        Self { store, is_single_node, allowed: AtomicU64::new(0) }
+        Self {
+            store,
+            is_single_node,
+            allowed: AtomicU64::new(0),
+        }
     }
 
     /// Whether every running node supports the feature. This asks the store until the answer is yes.
     pub async fn allows(&self, feature: Feature) -> StoreResult<bool> {
         if !self.has_allowed(feature) {
-            if self.store.is_feature_blocked(feature, self.is_single_node).await? {
+            if self
+                .store
+                .is_feature_blocked(feature, self.is_single_node)
+                .await?
+            {
                 return Ok(false);
             }
             self.allowed.fetch_or(1 << feature as u8, Ordering::Relaxed);
@@ -34,7 +42,11 @@ impl UpgradeGate {
 
     /// Fails with `upgrade_pending` unless every running node supports the feature.
     pub async fn require(&self, feature: Feature) -> Result<(), Refusal> {
-        if self.allows(feature).await? { Ok(()) } else { Err(ErrorCode::UpgradePending.into()) }
+        if self.allows(feature).await? {
+            Ok(())
+        } else {
+            Err(ErrorCode::UpgradePending.into())
+        }
     }
 
     /// Whether an earlier check allowed the feature. This is for callers that cannot wait for the store.

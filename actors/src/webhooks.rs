@@ -89,7 +89,11 @@ const LEASE_MARGIN_MS: u64 = 20_000;
 
 impl Webhooks {
     #[must_use]
-    pub fn new(context: &Arc<Context>, caller: Arc<dyn Caller>, settings: WebhookSettings) -> Arc<Self> {
+    pub fn new(
+        context: &Arc<Context>,
+        caller: Arc<dyn Caller>,
+        settings: WebhookSettings,
+    ) -> Arc<Self> {
         let places = Arc::new(Semaphore::new(settings.in_flight_max.max(1)));
         let again = Notify::new();
         Arc::new(Self {
@@ -112,14 +116,20 @@ impl Webhooks {
         made_by: CredentialId,
         new: NewWebhook,
     ) -> Result<Webhook, Refusal> {
-        let misfit = |field, message: String| Refusal::field(ErrorCode::InvalidPayload, field, message);
+        let misfit =
+            |field, message: String| Refusal::field(ErrorCode::InvalidPayload, field, message);
         let events = Events::of(&new.events)?;
         if new.url.len() > URL_BYTES_MAX {
-            return Err(misfit("url", format!("must have at most {URL_BYTES_MAX} bytes")));
+            return Err(misfit(
+                "url",
+                format!("must have at most {URL_BYTES_MAX} bytes"),
+            ));
         }
         let secret = match new.secret {
             None => format!("whsec_{}", hex(&self.context.environment.random::<32>())),
-            Some(secret) if SECRET_CHARS.contains(&secret.chars().count()) && !secret.contains('\0') => {
+            Some(secret)
+                if SECRET_CHARS.contains(&secret.chars().count()) && !secret.contains('\0') =>
+            {
                 secret
             }
             Some(_) => {
@@ -130,7 +140,10 @@ impl Webhooks {
                 ));
             }
         };
-        self.caller.check(&new.url).await.map_err(|problem| misfit("url", problem))?;
+        self.caller
+            .check(&new.url)
+            .await
+            .map_err(|problem| misfit("url", problem))?;
         let now = self.context.environment.now();
         let webhook = Webhook {
             id: WebhookId::new(now, self.context.environment.id_entropy()),
@@ -144,11 +157,14 @@ impl Webhooks {
             failing_since: None,
             disabled_at: None,
         };
-        self.context.store.create_webhook(webhook, self.webhooks_max.value).await.map_err(|error| match error
-        {
-            StoreError::NotFound => ErrorCode::Unauthenticated.into(),
-            other => other.at(self.webhooks_max),
-        })
+        self.context
+            .store
+            .create_webhook(webhook, self.webhooks_max.value)
+            .await
+            .map_err(|error| match error {
+                StoreError::NotFound => ErrorCode::Unauthenticated.into(),
+                other => other.at(self.webhooks_max),
+            })
     }
 
     /// Queues a test delivery.
@@ -170,7 +186,10 @@ impl Webhooks {
             attempts: 0,
         };
         let delivery_id = delivery.id;
-        self.context.store.queue_delivery(webhook.id, delivery).await?;
+        self.context
+            .store
+            .queue_delivery(webhook.id, delivery)
+            .await?;
         self.again.notify_one();
         Ok(delivery_id)
     }
@@ -179,9 +198,17 @@ impl Webhooks {
     ///
     /// # Errors
     /// The webhook is unknown or belongs to someone else.
-    pub async fn attempts(&self, whose: WebhookScope, id: WebhookId) -> Result<Vec<AttemptEntry>, Refusal> {
+    pub async fn attempts(
+        &self,
+        whose: WebhookScope,
+        id: WebhookId,
+    ) -> Result<Vec<AttemptEntry>, Refusal> {
         let webhook = self.context.store.webhook(whose, id).await?;
-        self.context.store.attempts_of(webhook.id, ATTEMPTS_KEPT).await.map_err(Refusal::from)
+        self.context
+            .store
+            .attempts_of(webhook.id, ATTEMPTS_KEPT)
+            .await
+            .map_err(Refusal::from)
     }
 
     /// Returns when deliveries may be due before the next poll.
@@ -200,11 +227,17 @@ impl Webhooks {
         let until_ms = self.settings.timeout_ms.saturating_add(LEASE_MARGIN_MS);
         let until = now.plus_ms(i64::try_from(until_ms).unwrap_or(i64::MAX));
         let share = self.settings.in_flight_max.div_ceil(4).max(1);
-        let claims = self.context.store.claim_deliveries(now, lease, until, free, share).await?;
+        let claims = self
+            .context
+            .store
+            .claim_deliveries(now, lease, until, free, share)
+            .await?;
         let count = claims.len();
         for claim in claims {
             // Only this function acquires permits, so `free` of them are still available.
-            let Ok(place) = self.places.clone().try_acquire_owned() else { break };
+            let Ok(place) = self.places.clone().try_acquire_owned() else {
+                break;
+            };
             let webhooks = self.clone();
             runtime::spawn(async move { webhooks.send(claim, place).await });
         }
@@ -212,15 +245,27 @@ impl Webhooks {
     }
 
     async fn send(&self, claim: Claim, place: OwnedSemaphorePermit) {
-        let Claim { webhook, delivery, lease } = claim;
-        let (at, begin_ms) = (self.context.environment.now(), self.context.environment.monotonic_ms());
+        let Claim {
+            webhook,
+            delivery,
+            lease,
+        } = claim;
+        let (at, begin_ms) = (
+            self.context.environment.now(),
+            self.context.environment.monotonic_ms(),
+        );
         // Any node may revoke the webhook's credential while this one connects. Nothing is sent in that case.
         let has_ended = AtomicBool::new(false);
         let wanted = Box::pin(async {
             let is_claimed = self
                 .context
                 .store
-                .is_claimed(webhook.id, delivery.id, lease, self.context.environment.now())
+                .is_claimed(
+                    webhook.id,
+                    delivery.id,
+                    lease,
+                    self.context.environment.now(),
+                )
                 .await;
             has_ended.store(is_claimed != Ok(true), Ordering::Relaxed);
             is_claimed == Ok(true)
@@ -229,18 +274,38 @@ impl Webhooks {
         if has_ended.load(Ordering::Relaxed) {
             return;
         }
-        let duration_ms = self.context.environment.monotonic_ms().saturating_sub(begin_ms);
+        let duration_ms = self
+            .context
+            .environment
+            .monotonic_ms()
+            .saturating_sub(begin_ms);
         let (status, wait_ms, error) = match called {
             Ok(answered) => (Some(answered.status), answered.wait_ms, None),
             Err(problem) => (None, None, Some(problem)),
         };
         let has_answered = status.is_some();
-        let attempted = Attempted { at, status, error, duration_ms };
+        let attempted = Attempted {
+            at,
+            status,
+            error,
+            duration_ms,
+        };
         let now = self.context.environment.now();
         let [chance] = self.context.environment.random();
-        let (next, failing_since, disabled) =
-            after_attempt(&self.settings, &webhook, &delivery, &attempted, wait_ms, now, chance);
-        self.context.metrics.webhook_attempts.get_or_create(&[("outcome", next.as_str())]).inc();
+        let (next, failing_since, disabled) = after_attempt(
+            &self.settings,
+            &webhook,
+            &delivery,
+            &attempted,
+            wait_ms,
+            now,
+            chance,
+        );
+        self.context
+            .metrics
+            .webhook_attempts
+            .get_or_create(&[("outcome", next.as_str())])
+            .inc();
         let settled = Settled {
             delivery: delivery.id,
             event: delivery.event,
@@ -250,7 +315,12 @@ impl Webhooks {
             failing_since,
             disabled_at: disabled.then_some(now),
         };
-        match self.context.store.settle_delivery(webhook.id, lease, settled).await {
+        match self
+            .context
+            .store
+            .settle_delivery(webhook.id, lease, settled)
+            .await
+        {
             Ok(()) if disabled => self.tell_disabled(&webhook, now),
             // The webhook was deleted, or the lease expired and its new holder records its own result.
             Ok(()) | Err(StoreError::Conflict | StoreError::NotFound) => {}
@@ -270,7 +340,9 @@ impl Webhooks {
             Owner::User(user) => hirer_topic(user),
         };
         let payload = json!({ "webhook_id": webhook.id, "url": webhook.url, "disabled_at": at });
-        self.context.pubsub.publish(&topic, event::WEBHOOK_DISABLED, Json::of(&payload));
+        self.context
+            .pubsub
+            .publish(&topic, event::WEBHOOK_DISABLED, Json::of(&payload));
     }
 
     pub async fn get(&self, whose: WebhookScope, id: WebhookId) -> StoreResult<Webhook> {

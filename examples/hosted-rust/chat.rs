@@ -1,5 +1,9 @@
 //! An echo that counts its messages, with two methods. Run it with `MUSTER_URL` and `MUSTER_KEY` set.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "an example shows what happens")]
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "an example shows what happens"
+)]
 
 use muster_agents::{
     Agent, Args, Closed, Connection, Context, Error, Host, Message, Result, Stream, Upgrade, Value,
@@ -10,13 +14,23 @@ struct ChatAgent;
 impl Agent for ChatAgent {
     type State = u64; // any serde type; () for none
 
-    async fn on_connect(&self, _: &Context<Self>, connection: &Connection, upgrade: &Upgrade) -> Result {
+    async fn on_connect(
+        &self,
+        _: &Context<Self>,
+        connection: &Connection,
+        upgrade: &Upgrade,
+    ) -> Result {
         if upgrade.header("authorization").is_none() {
             connection.close(4000, "Unauthorized");
         }
         Ok(())
     }
-    async fn on_message(&self, context: &Context<Self>, connection: &Connection, message: Message) -> Result {
+    async fn on_message(
+        &self,
+        context: &Context<Self>,
+        connection: &Connection,
+        message: Message,
+    ) -> Result {
         context.update(|count| *count += 1)?; // stored, and sent to all clients
         connection.send(message);
         Ok(())
@@ -25,9 +39,18 @@ impl Agent for ChatAgent {
         eprintln!("error: {error}");
     }
     async fn on_close(&self, _: &Context<Self>, _: &Connection, closed: &Closed) {
-        println!("closed: {} {} clean: {}", closed.code, closed.reason, closed.clean);
+        println!(
+            "closed: {} {} clean: {}",
+            closed.code, closed.reason, closed.clean
+        );
     }
-    async fn call(&self, _: &Context<Self>, method: &str, args: Args, out: &Stream) -> Result<Value> {
+    async fn call(
+        &self,
+        _: &Context<Self>,
+        method: &str,
+        args: Args,
+        out: &Stream,
+    ) -> Result<Value> {
         match method {
             "add" => args.read().map(|(a, b): (i64, i64)| Value::from(a + b)),
             "spell" => {
@@ -43,5 +66,8 @@ impl Agent for ChatAgent {
 
 #[tokio::main]
 async fn main() -> Result {
-    Host::from_env()?.class("ChatAgent", |_name| ChatAgent).run().await
+    Host::from_env()?
+        .class("ChatAgent", |_name| ChatAgent)
+        .run()
+        .await
 }

@@ -8,7 +8,13 @@ struct Tally;
 impl Agent for Tally {
     type State = u64;
 
-    async fn call(&self, context: &Context<Self>, method: &str, _: Args, _: &Stream) -> Result<Value> {
+    async fn call(
+        &self,
+        context: &Context<Self>,
+        method: &str,
+        _: Args,
+        _: &Stream,
+    ) -> Result<Value> {
         match method {
             "increment" => context.update(|count| {
                 *count += 1;
@@ -21,8 +27,15 @@ impl Agent for Tally {
 
 #[tokio::main]
 async fn main() -> Result {
-    let host = Host::from_env()?.class("Tally", |_name| Tally).start().await?;
-    let runs: u64 = host.agents().get("Tally", "runs").call("increment", ()).await?;
+    let host = Host::from_env()?
+        .class("Tally", |_name| Tally)
+        .start()
+        .await?;
+    let runs: u64 = host
+        .agents()
+        .get("Tally", "runs")
+        .call("increment", ())
+        .await?;
     println!("run {runs}");
     host.drain().await
 }

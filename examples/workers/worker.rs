@@ -10,7 +10,9 @@ impl Agent for Shouter {
     type State = ();
 
     async fn on_task(&self, _: &Context<Self>, task: &Task, out: &TaskStream) -> Result<Value> {
-        let text = task.input["text"].as_str().ok_or_else(|| Error::new("the input has no text"))?;
+        let text = task.input["text"]
+            .as_str()
+            .ok_or_else(|| Error::new("the input has no text"))?;
         for word in text.to_uppercase().split(' ') {
             out.send(format!("{word} ")).await?;
             tokio::time::sleep(Duration::from_millis(200)).await;
@@ -21,6 +23,13 @@ impl Agent for Shouter {
 
 #[tokio::main]
 async fn main() -> Result {
-    let options = Options { marketplace: Some("default".into()), task_slots: 4, ..Options::default() };
-    Host::from_env()?.class_with("Shouter", options, |_| Shouter).run().await
+    let options = Options {
+        marketplace: Some("default".into()),
+        task_slots: 4,
+        ..Options::default()
+    };
+    Host::from_env()?
+        .class_with("Shouter", options, |_| Shouter)
+        .run()
+        .await
 }

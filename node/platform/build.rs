@@ -8,7 +8,9 @@
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     let variable = |name| std::env::var(name).unwrap_or_default();
-    if variable("CARGO_CFG_TARGET_OS") == "linux" && variable("OUT_DIR").contains(char::is_whitespace) {
+    if variable("CARGO_CFG_TARGET_OS") == "linux"
+        && variable("OUT_DIR").contains(char::is_whitespace)
+    {
         println!(
             "cargo::error=the build folder's path has a space, and jemalloc does not build in such a folder. \
              Set CARGO_TARGET_DIR to a path without one, or move the checkout."

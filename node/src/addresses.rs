@@ -14,7 +14,11 @@ pub struct Networks(Vec<IpNet>);
 impl Networks {
     /// Reads `10.0.0.0/8`, `::1/128`, or a bare address.
     pub fn parse(texts: &[String]) -> Result<Self, String> {
-        let one = |text: &String| text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
+        let one = |text: &String| {
+            text.parse()
+                .ok()
+                .or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
+        };
         let networks = texts.iter().map(|text| {
             one(text).ok_or_else(|| format!("{text:?} is not a network address such as 10.0.0.0/8"))
         });
@@ -43,12 +47,17 @@ pub fn client_address(peer: IpAddr, headers: &HeaderMap, trusted: &Networks) -> 
     if !trusted.contains(peer) {
         return peer;
     }
-    let forwarded = headers.get_all("x-forwarded-for").iter().map(|value| value.to_str().unwrap_or_default());
+    let forwarded = headers
+        .get_all("x-forwarded-for")
+        .iter()
+        .map(|value| value.to_str().unwrap_or_default());
     let hops: Vec<&str> = forwarded.flat_map(|value| value.split(',')).collect();
     let mut client = peer;
     // Nearest hop first: anything left of an untrusted or malformed hop may be forged.
     for hop in hops.into_iter().rev() {
-        let Some(address) = hop_address(hop.trim()) else { break };
+        let Some(address) = hop_address(hop.trim()) else {
+            break;
+        };
         client = address;
         if !trusted.contains(client) {
             break;
@@ -59,8 +68,14 @@ pub fn client_address(peer: IpAddr, headers: &HeaderMap, trusted: &Networks) -> 
 
 /// An address as proxies write it: alone, or with a port.
 fn hop_address(hop: &str) -> Option<IpAddr> {
-    let alone = hop.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(hop);
-    let address = alone.parse().ok().or_else(|| hop.parse::<SocketAddr>().ok().map(|socket| socket.ip()))?;
+    let alone = hop
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'))
+        .unwrap_or(hop);
+    let address = alone
+        .parse()
+        .ok()
+        .or_else(|| hop.parse::<SocketAddr>().ok().map(|socket| socket.ip()))?;
     Some(address.to_canonical())
 }
 
@@ -88,13 +103,22 @@ const PROXY_HEADERS: [&str; 16] = [
 /// counts against that: its headers, or a `Host` that is no local name.
 #[must_use]
 pub fn is_local(from: IpAddr, headers: &HeaderMap) -> bool {
-    let is_proxied =
-        headers.keys().any(|name| PROXY_HEADERS.iter().any(|start| name.as_str().starts_with(start)));
-    let authority =
-        headers.get(http::header::HOST).and_then(|host| http::uri::Authority::try_from(host.as_bytes()).ok());
+    let is_proxied = headers.keys().any(|name| {
+        PROXY_HEADERS
+            .iter()
+            .any(|start| name.as_str().starts_with(start))
+    });
+    let authority = headers
+        .get(http::header::HOST)
+        .and_then(|host| http::uri::Authority::try_from(host.as_bytes()).ok());
     let is_local_name = authority.is_some_and(|authority| {
-        let host = authority.host().trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase();
-        let is_own = |address: IpAddr| address.to_canonical().is_loopback() || address.is_unspecified();
+        let host = authority
+            .host()
+            .trim_matches(['[', ']'])
+            .trim_end_matches('.')
+            .to_ascii_lowercase();
+        let is_own =
+            |address: IpAddr| address.to_canonical().is_loopback() || address.is_unspecified();
         host == "localhost" || host.ends_with(".localhost") || host.parse().is_ok_and(is_own)
     });
     from.to_canonical().is_loopback() && is_local_name && !is_proxied
@@ -110,13 +134,22 @@ mod tests {
 
     #[test]
     fn networks_contain_their_addresses() {
-        let networks = Networks::parse(&["10.0.0.0/8".into(), "::1/128".into(), "192.0.2.7".into()]).unwrap();
-        for (address, inside) in
-            [("10.255.0.1", true), ("11.0.0.1", false), ("::1", true), ("::2", false), ("192.0.2.7", true)]
-        {
+        let networks =
+            Networks::parse(&["10.0.0.0/8".into(), "::1/128".into(), "192.0.2.7".into()]).unwrap();
+        for (address, inside) in [
+            ("10.255.0.1", true),
+            ("11.0.0.1", false),
+            ("::1", true),
+            ("::2", false),
+            ("192.0.2.7", true),
+        ] {
             assert_eq!(networks.contains(ip(address)), inside, "{address}");
         }
-        assert!(Networks::parse(&["0.0.0.0/0".into()]).unwrap().contains(ip("8.8.8.8")));
+        assert!(
+            Networks::parse(&["0.0.0.0/0".into()])
+                .unwrap()
+                .contains(ip("8.8.8.8"))
+        );
         for bad in ["", "10.0.0.0/33", "x/8", "::/129", "1.2.3"] {
             assert!(Networks::parse(&[bad.into()]).is_err(), "{bad}");
         }
@@ -126,11 +159,26 @@ mod tests {
     fn only_trusted_proxies_are_believed() {
         let trusted = Networks::parse(&["10.0.0.0/8".into()]).unwrap();
         let mut headers = HeaderMap::new();
-        headers.insert("x-forwarded-for", "6.6.6.6, 203.0.113.9, 10.0.0.2".parse().unwrap());
-        assert_eq!(client_address(ip("10.0.0.1"), &headers, &trusted), ip("203.0.113.9"));
-        assert_eq!(client_address(ip("198.51.100.1"), &headers, &trusted), ip("198.51.100.1"));
-        assert_eq!(client_address(ip("10.0.0.1"), &HeaderMap::new(), &trusted), ip("10.0.0.1"));
-        assert_eq!(client_address(ip("::ffff:10.0.0.1"), &headers, &trusted), ip("203.0.113.9"));
+        headers.insert(
+            "x-forwarded-for",
+            "6.6.6.6, 203.0.113.9, 10.0.0.2".parse().unwrap(),
+        );
+        assert_eq!(
+            client_address(ip("10.0.0.1"), &headers, &trusted),
+            ip("203.0.113.9")
+        );
+        assert_eq!(
+            client_address(ip("198.51.100.1"), &headers, &trusted),
+            ip("198.51.100.1")
+        );
+        assert_eq!(
+            client_address(ip("10.0.0.1"), &HeaderMap::new(), &trusted),
+            ip("10.0.0.1")
+        );
+        assert_eq!(
+            client_address(ip("::ffff:10.0.0.1"), &headers, &trusted),
+            ip("203.0.113.9")
+        );
         for (forwarded, client) in [
             ("6.6.6.6, 203.0.113.9:5555", "203.0.113.9"),
             ("6.6.6.6, [2001:db8::1]:5555, 10.0.0.2", "2001:db8::1"),
@@ -140,14 +188,24 @@ mod tests {
             ("", "10.0.0.1"),
         ] {
             headers.insert("x-forwarded-for", forwarded.parse().unwrap());
-            assert_eq!(client_address(ip("10.0.0.1"), &headers, &trusted), ip(client), "{forwarded}");
+            assert_eq!(
+                client_address(ip("10.0.0.1"), &headers, &trusted),
+                ip(client),
+                "{forwarded}"
+            );
         }
     }
 
     #[test]
     fn one_ipv6_subscriber_is_one_key() {
-        assert_eq!(limit_key(ip("2001:db8::1")), limit_key(ip("2001:db8::ffff")));
-        assert_ne!(limit_key(ip("2001:db8::1")), limit_key(ip("2001:db8:0:1::1")));
+        assert_eq!(
+            limit_key(ip("2001:db8::1")),
+            limit_key(ip("2001:db8::ffff"))
+        );
+        assert_ne!(
+            limit_key(ip("2001:db8::1")),
+            limit_key(ip("2001:db8:0:1::1"))
+        );
         assert_eq!(limit_key(ip("::ffff:192.0.2.1")), ip("192.0.2.1"));
     }
 }

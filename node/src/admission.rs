@@ -40,13 +40,20 @@ pub struct Pool {
 
 impl Pool {
     fn new(limit: Limit) -> Self {
-        Self { shares: Shares::new(limit.value), limit }
+        Self {
+            shares: Shares::new(limit.value),
+            limit,
+        }
     }
 
     /// # Errors
     /// `overloaded`: the whole pool is in use, or the tenant's share stays full.
     pub async fn take(&self, tenant: Tenant, amount: usize) -> Result<Share<Tenant>, Refusal> {
-        let wait = if self.shares.is_full() { Duration::ZERO } else { WAIT };
+        let wait = if self.shares.is_full() {
+            Duration::ZERO
+        } else {
+            WAIT
+        };
         let taken = self.shares.take_unless_stuck(tenant, amount, wait).await;
         taken.ok_or_else(|| self.limit.refusal(ErrorCode::Overloaded))
     }
@@ -131,7 +138,10 @@ impl AnswerShare {
     }
 }
 
-struct SharedBytes(Bytes, #[allow(dead_code, reason = "held until the bytes are sent")] AnswerShare);
+struct SharedBytes(
+    Bytes,
+    #[allow(dead_code, reason = "held until the bytes are sent")] AnswerShare,
+);
 
 impl AsRef<[u8]> for SharedBytes {
     fn as_ref(&self) -> &[u8] {
@@ -157,14 +167,21 @@ impl Admission {
     }
 
     /// Counts a request of an end user. One that is beyond their limit does not wait, since waiting holds a connection.
-    pub fn end_user_request(&self, end_user: Tenant, limit: Limit) -> Result<EndUserRequest, Refusal> {
+    pub fn end_user_request(
+        &self,
+        end_user: Tenant,
+        limit: Limit,
+    ) -> Result<EndUserRequest, Refusal> {
         let mut counts = self.end_user_requests.lock();
         let count = counts.entry(end_user).or_default();
         if *count >= limit.value {
             return Err(limit.refusal(ErrorCode::LimitReached));
         }
         *count += 1;
-        Ok(EndUserRequest { counts: self.end_user_requests.clone(), end_user })
+        Ok(EndUserRequest {
+            counts: self.end_user_requests.clone(),
+            end_user,
+        })
     }
 
     /// Waits for a permit to use the store. `written_bytes` is `None` for a request that only reads.
@@ -177,7 +194,9 @@ impl Admission {
         let has_neighbour = self.note_active(tenant, now_ms);
         let (permits, weight, pause_ms) = match written_bytes {
             None => (&self.reads, 1, 0),
-            Some(bytes) if bytes > LARGE_WRITE_BYTES => (&self.large_writes, 1, bytes / BYTES_PER_PAUSE_MS),
+            Some(bytes) if bytes > LARGE_WRITE_BYTES => {
+                (&self.large_writes, 1, bytes / BYTES_PER_PAUSE_MS)
+            }
             Some(bytes) => (&self.writes, 1 + bytes / BYTES_PER_WRITE, 0),
         };
         let late = || {
@@ -186,7 +205,10 @@ impl Admission {
                 "too many requests from your account and its agents are still running. Retry later",
             )
         };
-        let permit = permits.take_unless_stuck(tenant, weight, WAIT).await.ok_or_else(late)?;
+        let permit = permits
+            .take_unless_stuck(tenant, weight, WAIT)
+            .await
+            .ok_or_else(late)?;
         if has_neighbour && pause_ms > 0 {
             tokio::time::sleep(Duration::from_millis(pause_ms as u64)).await;
         }
@@ -196,7 +218,11 @@ impl Admission {
     /// Returns whether another tenant is active too.
     fn note_active(&self, tenant: Tenant, now_ms: u64) -> bool {
         let mut latest = self.latest.lock();
-        let other = latest.iter().flatten().copied().find(|(active, _)| *active != tenant);
+        let other = latest
+            .iter()
+            .flatten()
+            .copied()
+            .find(|(active, _)| *active != tenant);
         *latest = [Some((tenant, now_ms)), other];
         other.is_some_and(|(_, at_ms)| now_ms.saturating_sub(at_ms) < ACTIVE_MS)
     }
@@ -210,7 +236,11 @@ impl Admission {
 
     /// Counts a large answer against its tenant until the client has taken it.
     pub async fn answer(&self, tenant: Tenant, response: Response<Body>) -> Response<Body> {
-        let Some(bytes) = response.body().size_hint().exact().filter(|bytes| *bytes > SMALL_BYTES as u64)
+        let Some(bytes) = response
+            .body()
+            .size_hint()
+            .exact()
+            .filter(|bytes| *bytes > SMALL_BYTES as u64)
         else {
             return response;
         };
@@ -218,7 +248,11 @@ impl Admission {
         self.reserve_answer(tenant, bytes as usize, &share).await;
         let (head, body) = response.into_parts();
         // The body is in memory; reading it cannot fail.
-        let body = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
+        let body = body
+            .collect()
+            .await
+            .map(http_body_util::Collected::to_bytes)
+            .unwrap_or_default();
         Response::from_parts(head, Body::from(share.hold(body)))
     }
 }

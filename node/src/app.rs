@@ -93,7 +93,11 @@ impl App {
             excuse_buckets: Buckets::new(config.limits.connects_per_ip),
             registration_buckets: Buckets::new(config.limits.registrations_per_ip),
             name_buckets: Buckets::new(config.limits.hosted_names_per_ip),
-            longpolls: Arc::new(LongPolls::new(&core, handlers.clone(), metrics.longpoll_sessions.clone())),
+            longpolls: Arc::new(LongPolls::new(
+                &core,
+                handlers.clone(),
+                metrics.longpoll_sessions.clone(),
+            )),
             closing: CancellationToken::new(),
             handlers,
             realtime: actors.realtime.clone(),
@@ -128,13 +132,15 @@ impl App {
     /// Applies the per-address registration limit.
     pub fn may_register(&self, from: IpAddr) -> Result<(), Refusal> {
         let limit = limit!(self.config.limits, registrations_per_ip);
-        self.within(&self.registration_buckets, from).map_err(|wait_ms| limit.exceeded(wait_ms))
+        self.within(&self.registration_buckets, from)
+            .map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
     /// Applies the per-address limit on creating hosted instances.
     pub fn may_name_instance(&self, from: IpAddr) -> Result<(), Refusal> {
         let limit = limit!(self.config.limits, hosted_names_per_ip);
-        self.within(&self.name_buckets, from).map_err(|wait_ms| limit.exceeded(wait_ms))
+        self.within(&self.name_buckets, from)
+            .map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
     /// Reserves one of a credential's sockets.

@@ -48,13 +48,23 @@ impl Actor {
     pub fn of(principal: &Principal) -> Self {
         let address = principal.address;
         if principal.credential == OPERATOR_CREDENTIAL {
-            return Self { role: "operator", id: None, credential: None, address };
+            return Self {
+                role: "operator",
+                id: None,
+                credential: None,
+                address,
+            };
         }
         let (role, id) = match principal.user {
             Some(user) => ("user", Some(user.to_string())),
             None => ("agent", principal.agent.map(|agent| agent.to_string())),
         };
-        Self { role, id, credential: Some(principal.credential.to_string()), address }
+        Self {
+            role,
+            id,
+            credential: Some(principal.credential.to_string()),
+            address,
+        }
     }
 
     /// Writes the line. Every value is a string field, which both log formats escape.

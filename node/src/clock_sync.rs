@@ -16,12 +16,18 @@ static FAILURES: FailureLog = FailureLog::new("clocks");
 
 /// Compares this node's clock with the others and adopts the median.
 pub async fn synchronize(core: &Core) {
-    correct(core.maintenance.compare_clocks(system_clock::own_time).await);
+    correct(
+        core.maintenance
+            .compare_clocks(system_clock::own_time)
+            .await,
+    );
 }
 
 /// Applies the result of a comparison.
 pub fn correct(compared: StoreResult<Clocks>) {
-    let Some(clocks) = FAILURES.note(compared) else { return };
+    let Some(clocks) = FAILURES.note(compared) else {
+        return;
+    };
     let before_ms = system_clock::correction_ms();
     let after_ms = clocks.correction(before_ms);
     system_clock::correct(after_ms);

@@ -7,10 +7,13 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 
 /// Runs a handler, turning a panic into `internal_error`. Writes made before the panic remain.
 pub async fn contained<T>(handler: impl Future<Output = T>) -> Result<T, Refusal> {
-    AssertUnwindSafe(handler).catch_unwind().await.map_err(|_panic| {
-        tracing::error!("the handler of a request panicked");
-        ErrorCode::Internal.into()
-    })
+    AssertUnwindSafe(handler)
+        .catch_unwind()
+        .await
+        .map_err(|_panic| {
+            tracing::error!("the handler of a request panicked");
+            ErrorCode::Internal.into()
+        })
 }
 
 #[cfg(test)]

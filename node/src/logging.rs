@@ -31,12 +31,15 @@ impl Write for Lines {
             Span::Task(id) => ("task", "task_id", id.to_string()),
         };
         let (start, end) = match (self, line.trim_ascii_end()) {
-            (Self::Json, [start @ .., b'}']) => {
-                (start, format!(r#","span":{{"name":"{name}","{field}":"{id}"}}}}"#))
-            }
+            (Self::Json, [start @ .., b'}']) => (
+                start,
+                format!(r#","span":{{"name":"{name}","{field}":"{id}"}}}}"#),
+            ),
             (_, start) => (start, format!(" {field}={id}")),
         };
-        io::stderr().write_all(&[start, end.as_bytes(), b"\n"].concat()).map(|()| line.len())
+        io::stderr()
+            .write_all(&[start, end.as_bytes(), b"\n"].concat())
+            .map(|()| line.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -50,18 +53,28 @@ impl Write for Lines {
 /// The filter is malformed, or logging has started already.
 pub fn start(config: &LogConfig) -> Result<(), ConfigError> {
     let invalid = |error: String| ConfigError(format!("log.level: {error}"));
-    let log_filter::Filter { directives, unknown } = log_filter::filter(&config.level).map_err(invalid)?;
-    let filter =
-        EnvFilter::try_new(format!("{QUIET},{directives}")).map_err(|error| invalid(error.to_string()))?;
+    let log_filter::Filter {
+        directives,
+        unknown,
+    } = log_filter::filter(&config.level).map_err(invalid)?;
+    let filter = EnvFilter::try_new(format!("{QUIET},{directives}"))
+        .map_err(|error| invalid(error.to_string()))?;
     let registry = tracing_subscriber::registry().with(filter);
     let started = match (config.format, std::io::stderr().is_terminal()) {
-        (LogFormat::Json, _) | (LogFormat::Auto, false) => {
-            registry.with(layer().json().flatten_event(true).with_writer(|| Lines::Json)).try_init()
-        }
-        (_, true) => registry.with(layer().with_target(false).with_writer(|| Lines::Text)).try_init(),
-        (LogFormat::Text, false) => {
-            registry.with(layer().with_ansi(false).with_writer(|| Lines::Text)).try_init()
-        }
+        (LogFormat::Json, _) | (LogFormat::Auto, false) => registry
+            .with(
+                layer()
+                    .json()
+                    .flatten_event(true)
+                    .with_writer(|| Lines::Json),
+            )
+            .try_init(),
+        (_, true) => registry
+            .with(layer().with_target(false).with_writer(|| Lines::Text))
+            .try_init(),
+        (LogFormat::Text, false) => registry
+            .with(layer().with_ansi(false).with_writer(|| Lines::Text))
+            .try_init(),
     };
     started.map_err(|error| ConfigError(format!("log: {error}")))?;
     for word in unknown {
@@ -72,9 +85,16 @@ pub fn start(config: &LogConfig) -> Result<(), ConfigError> {
         );
     }
     std::panic::set_hook(Box::new(|panic| {
-        let place = panic.location().map(ToString::to_string).unwrap_or_default();
+        let place = panic
+            .location()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         // A literal says nothing of anybody's data; a message that was put together could.
-        let message = panic.payload().downcast_ref::<&'static str>().copied().unwrap_or("");
+        let message = panic
+            .payload()
+            .downcast_ref::<&'static str>()
+            .copied()
+            .unwrap_or("");
         tracing::error!(place, message, "panic");
     }));
     Ok(())

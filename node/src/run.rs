@@ -135,11 +135,21 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         batch_writes();
     }
     let websockets = Loops::start(cores, &actors.core.metrics.wakeups)?;
-    let app = App::new(&actors, config, operator, nodes, http_metrics, registry, websockets)?;
+    let app = App::new(
+        &actors,
+        config,
+        operator,
+        nodes,
+        http_metrics,
+        registry,
+        websockets,
+    )?;
     let front = Front::new(app.clone()).map_err(std::io::Error::other)?;
     if let Some(listen) = metrics_listen {
         let socket = bind(&listen).map_err(|error| {
-            format!("cannot listen on {listen}: {error}. Set `http.metrics_listen` to another address")
+            format!(
+                "cannot listen on {listen}: {error}. Set `http.metrics_listen` to another address"
+            )
         })?;
         runtime::spawn(serve_metrics(app.clone(), socket, stop.clone()));
     }
@@ -149,9 +159,24 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     jobs::start(&app, &stop);
     // This comes last, because the router's probes report the node as started and ready.
     let socket = door.open(front.clone()).await?;
-    runtime::spawn(listener::serve(front, socket, tls, stop.clone(), connections.clone()));
+    runtime::spawn(listener::serve(
+        front,
+        socket,
+        tls,
+        stop.clone(),
+        connections.clone(),
+    ));
     let url = format!("{scheme}://{address}");
-    Ok(Node { address, url, new_operator_token, actors, app, stop, connections, traces })
+    Ok(Node {
+        address,
+        url,
+        new_operator_token,
+        actors,
+        app,
+        stop,
+        connections,
+        traces,
+    })
 }
 
 fn export_traces(actors: &Actors) -> Option<Arc<Otlp>> {
@@ -162,7 +187,9 @@ fn batch_writes() {
     match muster_uring::probe() {
         Ok(()) => muster_actors::egress::batch::send_with(muster_uring::send_all),
         // Usual in containers, and `muster doctor` says so.
-        Err(error) => tracing::debug!(%error, "io_uring is not available; each write is a system call"),
+        Err(error) => {
+            tracing::debug!(%error, "io_uring is not available; each write is a system call")
+        }
     }
 }
 
@@ -176,8 +203,11 @@ async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureSt
         Some(settings) => SqlStore::postgres_with(&settings, limits).await?,
         None => SqlStore::embedded_with(&store.data_dir, limits, store.allow_readable_files)?,
     };
-    let has_embedded =
-        store.data_dir.join(muster_store::sqlite::folder::STORE).metadata().is_ok_and(|file| file.len() > 0);
+    let has_embedded = store
+        .data_dir
+        .join(muster_store::sqlite::folder::STORE)
+        .metadata()
+        .is_ok_and(|file| file.len() > 0);
     if !store.is_embedded() && has_embedded && opened.is_empty().await? {
         let folder = store.data_dir.display();
         tracing::warn!(
@@ -192,7 +222,10 @@ async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureSt
 
 /// Checks the combinations of settings that a node refuses to start with.
 pub(crate) fn check(config: &Config) -> Result<(), RunError> {
-    check_plaintext(config, config.http.tls_certificate.is_some() && config.http.tls_key.is_some())?;
+    check_plaintext(
+        config,
+        config.http.tls_certificate.is_some() && config.http.tls_key.is_some(),
+    )?;
     check_cluster(config)
 }
 
@@ -231,13 +264,22 @@ async fn join(
 ) -> Result<(Arc<dyn Cluster>, Option<Arc<Nodes>>), RunError> {
     if !config.cluster.is_clustered() {
         // Nobody else sees the name of a node that is alone, so none is asked for.
-        let me = muster_cluster::identity(&config.cluster, environment)
-            .unwrap_or_else(|_| NodeKey { name: "alone".into(), incarnation: 1 });
+        let me =
+            muster_cluster::identity(&config.cluster, environment).unwrap_or_else(|_| NodeKey {
+                name: "alone".into(),
+                incarnation: 1,
+            });
         return Ok((Arc::new(SingleNode::new(me)), None));
     }
     let metrics = ClusterMetrics::register(registry);
-    let nodes =
-        muster_cluster::open(&config.cluster, cluster_secret(), &config.limits, environment, metrics).await?;
+    let nodes = muster_cluster::open(
+        &config.cluster,
+        cluster_secret(),
+        &config.limits,
+        environment,
+        metrics,
+    )
+    .await?;
     Ok((nodes.clone(), Some(nodes)))
 }
 
@@ -258,12 +300,24 @@ async fn operator(
                  address"
             );
         }
-        return Ok((OperatorToken { hash: secret.hash(), is_guessable }, None));
+        return Ok((
+            OperatorToken {
+                hash: secret.hash(),
+                is_guessable,
+            },
+            None,
+        ));
     }
     let fresh = Secret::generate_operator(entropy);
     let kept = store.operator_hash(fresh.hash()).await?;
     let is_new = kept == fresh.hash();
-    Ok((OperatorToken { hash: kept, is_guessable: false }, is_new.then_some(fresh)))
+    Ok((
+        OperatorToken {
+            hash: kept,
+            is_guessable: false,
+        },
+        is_new.then_some(fresh),
+    ))
 }
 
 async fn serve_metrics(app: Arc<App>, socket: TcpListener, stop: CancellationToken) {
@@ -271,8 +325,13 @@ async fn serve_metrics(app: Arc<App>, socket: TcpListener, stop: CancellationTok
         let app = app.clone();
         async move { crate::rest::operations::metrics_text(&app).await }
     });
-    let router = axum::Router::new().route("/metrics", metrics.clone()).route("/metrics/", metrics);
-    if let Err(error) = axum::serve(socket, router).with_graceful_shutdown(stop.cancelled_owned()).await {
+    let router = axum::Router::new()
+        .route("/metrics", metrics.clone())
+        .route("/metrics/", metrics);
+    if let Err(error) = axum::serve(socket, router)
+        .with_graceful_shutdown(stop.cancelled_owned())
+        .await
+    {
         tracing::error!(%error, "the metrics endpoint has stopped. Restart the node to serve metrics again");
     }
 }
@@ -281,7 +340,9 @@ impl Node {
     /// The node's address on this machine. Browsers refuse a wildcard address, so that becomes `localhost`.
     #[must_use]
     pub fn local_url(&self) -> String {
-        self.url.replace("//0.0.0.0:", "//localhost:").replace("//[::]:", "//localhost:")
+        self.url
+            .replace("//0.0.0.0:", "//localhost:")
+            .replace("//[::]:", "//localhost:")
     }
 
     #[must_use]
@@ -292,7 +353,11 @@ impl Node {
     /// An address that opens the console signed in. It does not reveal the token.
     #[must_use]
     pub fn console_link(&self, token: Secret) -> String {
-        format!("{}?{}", self.console_url(), Session::new(&self.app, token).link_query(&self.app))
+        format!(
+            "{}?{}",
+            self.console_url(),
+            Session::new(&self.app, token).link_query(&self.app)
+        )
     }
 
     /// Waits until the node cannot go on.
@@ -310,7 +375,14 @@ impl Node {
     /// and closes the store.
     pub async fn drain(self) {
         // The actors are kept to the end: streams and agents are handed over through the cluster.
-        let Self { actors: _actors, app, stop, connections, traces, .. } = self;
+        let Self {
+            actors: _actors,
+            app,
+            stop,
+            connections,
+            traces,
+            ..
+        } = self;
         let drain = app.config.drain.clone();
         tracing::info!("draining");
         app.core.start_draining();
@@ -335,17 +407,24 @@ impl Node {
             );
         }
         let moved = async {
-            while app.core.streams.held() > 0 && app.core.cluster.members().borrow().nodes.len() > 1 {
+            while app.core.streams.held() > 0 && app.core.cluster.members().borrow().nodes.len() > 1
+            {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        if tokio::time::timeout(STREAMS_MOVE_WITHIN, moved).await.is_err() {
+        if tokio::time::timeout(STREAMS_MOVE_WITHIN, moved)
+            .await
+            .is_err()
+        {
             tracing::warn!(
                 streams = app.core.streams.held(),
                 "timed out waiting for other nodes to take over this node's streams. The shutdown continues"
             );
         }
-        if tokio::time::timeout(LAST_SEEN_TIMEOUT, jobs::record_offline_agents(&app.core, 0)).await.is_err() {
+        if tokio::time::timeout(LAST_SEEN_TIMEOUT, jobs::record_offline_agents(&app.core, 0))
+            .await
+            .is_err()
+        {
             tracing::warn!(
                 "timed out while saving the agents' last-seen times. Some of these times may be out of date"
             );
@@ -362,7 +441,8 @@ impl Node {
                 The reported usage may be too low");
         }
         if let Some(traces) = traces {
-            let _late = tokio::time::timeout(LAST_TRACES_TIMEOUT, app.core.tasks.traces.export()).await;
+            let _late =
+                tokio::time::timeout(LAST_TRACES_TIMEOUT, app.core.tasks.traces.export()).await;
             traces.close().await;
         }
         app.core.analytics.store().close_figures().await;
@@ -380,8 +460,13 @@ async fn close_sockets(app: &App, over: Duration) {
     if sockets.is_empty() {
         return;
     }
-    let batches = u32::try_from(over.as_millis() / DRAIN_STEP.as_millis()).unwrap_or(1).max(1);
-    let batch = sockets.len().div_ceil(batches as usize).max(DRAIN_BATCH_MIN);
+    let batches = u32::try_from(over.as_millis() / DRAIN_STEP.as_millis())
+        .unwrap_or(1)
+        .max(1);
+    let batch = sockets
+        .len()
+        .div_ceil(batches as usize)
+        .max(DRAIN_BATCH_MIN);
     for sockets in sockets.chunks(batch) {
         for socket in sockets {
             socket.end(CloseCode::Restart, "");

@@ -26,8 +26,8 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::resource::TelemetryResourceDetector;
 use opentelemetry_sdk::trace::{
-    BatchConfigBuilder, BatchSpanProcessor, Config, SamplingDecision, ShouldSample, SpanData, SpanEvents,
-    SpanLinks, SpanProcessor,
+    BatchConfigBuilder, BatchSpanProcessor, Config, SamplingDecision, ShouldSample, SpanData,
+    SpanEvents, SpanLinks, SpanProcessor,
 };
 use percent_encoding::percent_decode_str;
 
@@ -79,18 +79,25 @@ impl Otlp {
     fn open() -> Result<Option<Self>, RunError> {
         let variables = config::environment()?;
         let get = |name: &str| {
-            variables.iter().find(|(known, _)| known == name).and_then(|(_, value)| config::given(value))
+            variables
+                .iter()
+                .find(|(known, _)| known == name)
+                .and_then(|(_, value)| config::given(value))
         };
         let otlp = |name| {
             get(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}"))
                 .or_else(|| get(&format!("OTEL_EXPORTER_OTLP_{name}")))
         };
-        let is_wanted = get("OTEL_TRACES_EXPORTER")
-            .map_or(otlp("ENDPOINT").is_some(), |names| names.to_lowercase().contains("otlp"));
-        if !is_wanted || get("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        let is_wanted = get("OTEL_TRACES_EXPORTER").map_or(otlp("ENDPOINT").is_some(), |names| {
+            names.to_lowercase().contains("otlp")
+        });
+        if !is_wanted
+            || get("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"))
+        {
             return Ok(None);
         }
-        if otlp("PROTOCOL").is_some_and(|protocol| !protocol.eq_ignore_ascii_case("http/protobuf")) {
+        if otlp("PROTOCOL").is_some_and(|protocol| !protocol.eq_ignore_ascii_case("http/protobuf"))
+        {
             return Err(
                 "`OTEL_EXPORTER_OTLP_PROTOCOL` must be http/protobuf. Collectors usually accept this \
                  protocol on port 4318"
@@ -101,23 +108,43 @@ impl Otlp {
         if let Some(file) = otlp("CERTIFICATE") {
             roots.add_parsable_certificates(tls::certificates(file.as_ref())?);
         }
-        let timeout_ms = otlp("TIMEOUT").and_then(|ms| ms.parse().ok()).unwrap_or(TIMEOUT_MS);
+        let timeout_ms = otlp("TIMEOUT")
+            .and_then(|ms| ms.parse().ok())
+            .unwrap_or(TIMEOUT_MS);
         // OpenTelemetry defines a timeout of zero as no limit.
-        let timeout = if timeout_ms == 0 { Duration::MAX } else { Duration::from_millis(timeout_ms) };
+        let timeout = if timeout_ms == 0 {
+            Duration::MAX
+        } else {
+            Duration::from_millis(timeout_ms)
+        };
         let client = OtlpClient::new(roots, timeout);
-        let exporter = SpanExporter::builder().with_http().with_http_client(client).build()?;
+        let exporter = SpanExporter::builder()
+            .with_http()
+            .with_http_client(client)
+            .build()?;
         let queued = Arc::new(AtomicUsize::new(0));
         let queued_max = get("OTEL_BSP_MAX_QUEUE_SIZE")
             .and_then(|size| size.parse::<usize>().ok())
             .filter(|size| *size > 0)
             .unwrap_or(QUEUED_MAX);
-        let mut processor =
-            BatchSpanProcessor::builder(CountingExporter { exporter, queued: queued.clone() })
-                .with_batch_config(BatchConfigBuilder::default().with_max_queue_size(queued_max).build())
-                .build();
+        let mut processor = BatchSpanProcessor::builder(CountingExporter {
+            exporter,
+            queued: queued.clone(),
+        })
+        .with_batch_config(
+            BatchConfigBuilder::default()
+                .with_max_queue_size(queued_max)
+                .build(),
+        )
+        .build();
         let attributes = get("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
         processor.set_resource(&resource(&attributes, get("OTEL_SERVICE_NAME")));
-        Ok(Some(Self { processor, sampler: Config::default().sampler, queued, queued_max }))
+        Ok(Some(Self {
+            processor,
+            sampler: Config::default().sampler,
+            queued,
+            queued_max,
+        }))
     }
 
     fn enqueue(&self, span: SpanData) {
@@ -138,14 +165,21 @@ impl Otlp {
     pub async fn close(self: Arc<Self>) {
         // The client has logged why.
         let _failed =
-            tokio::task::spawn_blocking(move || self.processor.shutdown_with_timeout(CLOSE_WITHIN)).await;
+            tokio::task::spawn_blocking(move || self.processor.shutdown_with_timeout(CLOSE_WITHIN))
+                .await;
     }
 }
 
 /// Describes this node. The SDK reads the same variables, but does not percent-decode the attributes.
 fn resource(attributes: &str, service_name: Option<String>) -> Resource {
-    let decoded = |text: &str| percent_decode_str(text.trim()).decode_utf8_lossy().into_owned();
-    let pairs = attributes.split(',').filter_map(|pair| pair.split_once('='));
+    let decoded = |text: &str| {
+        percent_decode_str(text.trim())
+            .decode_utf8_lossy()
+            .into_owned()
+    };
+    let pairs = attributes
+        .split(',')
+        .filter_map(|pair| pair.split_once('='));
     let pairs = pairs.map(|(key, value)| (decoded(key), decoded(value)));
     let pairs = pairs.filter(|(key, value)| key != SERVICE_NAME || !value.is_empty());
     // Each call overrides the earlier ones.
@@ -176,15 +210,24 @@ fn time(at: Timestamp) -> SystemTime {
 }
 
 fn status(has_failed: bool) -> Status {
-    if has_failed { Status::error("") } else { Status::Unset }
+    if has_failed {
+        Status::error("")
+    } else {
+        Status::Unset
+    }
 }
 
 /// Tokens and the conversation have the names of OpenTelemetry's conventions for generative AI.
 fn attributes_of(task: &EndedTask, used: &Amounts) -> Vec<KeyValue> {
     let mut all = vec![KeyValue::new("muster.task.status", task.status.as_str())];
-    all.extend(task.conversation.map(|id| KeyValue::new("gen_ai.conversation.id", id.to_string())));
+    all.extend(
+        task.conversation
+            .map(|id| KeyValue::new("gen_ai.conversation.id", id.to_string())),
+    );
     all.extend(used.iter().map(|(meter, micros)| match meter {
-        "input_tokens" | "output_tokens" => KeyValue::new(format!("gen_ai.usage.{meter}"), micros / ONE),
+        "input_tokens" | "output_tokens" => {
+            KeyValue::new(format!("gen_ai.usage.{meter}"), micros / ONE)
+        }
         _ => KeyValue::new(format!("muster.usage.{meter}"), micros as f64 / ONE as f64),
     }));
     all
@@ -192,26 +235,42 @@ fn attributes_of(task: &EndedTask, used: &Amounts) -> Vec<KeyValue> {
 
 impl TraceExporter for Otlp {
     fn is_sampled(&self, task: TaskId, caller: Option<TraceParent>) -> bool {
-        let parent = caller.map(|caller| Context::new().with_remote_span_context(context(caller, true)));
+        let parent =
+            caller.map(|caller| Context::new().with_remote_span_context(context(caller, true)));
         let trace = TraceId::from_bytes(trace_of(task, caller));
-        self.sampler.should_sample(parent.as_ref(), trace, "task", &SpanKind::Server, &[], &[]).decision
+        self.sampler
+            .should_sample(parent.as_ref(), trace, "task", &SpanKind::Server, &[], &[])
+            .decision
             == SamplingDecision::RecordAndSample
     }
 
     fn export(&self, task: &EndedTask, periods: &[Period], steps: &[StepView], used: &Amounts) {
         let trace = trace_of(task.id, task.caller);
-        let numbered =
-            |number| context(TraceParent { trace, span: span_id(task.id, number), flags: 1 }, false);
+        let numbered = |number| {
+            context(
+                TraceParent {
+                    trace,
+                    span: span_id(task.id, number),
+                    flags: 1,
+                },
+                false,
+            )
+        };
         let id = KeyValue::new("muster.task.id", task.id.to_string());
         let whole = SpanData {
             span_context: numbered(0),
-            parent_span_id: task.caller.map_or(SpanId::INVALID, |caller| SpanId::from_bytes(caller.span)),
+            parent_span_id: task
+                .caller
+                .map_or(SpanId::INVALID, |caller| SpanId::from_bytes(caller.span)),
             parent_span_is_remote: task.caller.is_some(),
             span_kind: SpanKind::Server,
             name: format!("task {}", task.capability).into(),
             start_time: time(task.created_at),
             end_time: time(task.ended_at),
-            attributes: [id.clone()].into_iter().chain(attributes_of(task, used)).collect(),
+            attributes: [id.clone()]
+                .into_iter()
+                .chain(attributes_of(task, used))
+                .collect(),
             dropped_attributes_count: 0,
             events: SpanEvents::default(),
             links: SpanLinks::default(),
@@ -223,9 +282,16 @@ impl TraceExporter for Otlp {
         for (number, period) in (1..).zip(periods) {
             let attributes = [
                 Some(id.clone()),
-                period.number.map(|attempt| KeyValue::new("muster.attempt", i64::from(attempt))),
-                period.agent_id.map(|agent| KeyValue::new("muster.agent.id", agent.to_string())),
-                period.reason.clone().map(|reason| KeyValue::new("muster.reason", reason)),
+                period
+                    .number
+                    .map(|attempt| KeyValue::new("muster.attempt", i64::from(attempt))),
+                period
+                    .agent_id
+                    .map(|agent| KeyValue::new("muster.agent.id", agent.to_string())),
+                period
+                    .reason
+                    .clone()
+                    .map(|reason| KeyValue::new("muster.reason", reason)),
             ];
             let name = match period.kind {
                 PeriodKind::Queued => "queued",
@@ -251,11 +317,21 @@ impl TraceExporter for Otlp {
                 Some(id.clone()),
                 Some(KeyValue::new("muster.step.status", step.status.as_str())),
                 Some(KeyValue::new("muster.step.tries", i64::from(step.tries))),
-                step.attempt.map(|attempt| KeyValue::new("muster.attempt", i64::from(attempt))),
-                step.error_reason.clone().map(|kind| KeyValue::new("error.type", kind)),
+                step.attempt
+                    .map(|attempt| KeyValue::new("muster.attempt", i64::from(attempt))),
+                step.error_reason
+                    .clone()
+                    .map(|kind| KeyValue::new("error.type", kind)),
             ];
-            let is_exported = |number: &u32| steps.binary_search_by_key(number, |outer| outer.number).is_ok();
-            let parent = step.parent.filter(is_exported).map_or(whole.span_context.clone(), span_of_step);
+            let is_exported = |number: &u32| {
+                steps
+                    .binary_search_by_key(number, |outer| outer.number)
+                    .is_ok()
+            };
+            let parent = step
+                .parent
+                .filter(is_exported)
+                .map_or(whole.span_context.clone(), span_of_step);
             self.enqueue(SpanData {
                 span_context: span_of_step(step.number),
                 parent_span_id: parent.span_id(),

@@ -1,5 +1,10 @@
 //! Analytics from recording to query, over real stores: revenue, and buffering during a store outage.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a test that cannot go on ends"
+)]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +18,9 @@ use muster_actors::ports::store::figures::{Entry, Query};
 use muster_actors::ports::store::{AccountStore, FigureStore, StoreError, StoreResult};
 use muster_actors::reports::analytics::{Analytics, FigureScope};
 use muster_platform::system_clock;
-use muster_protocol::agents::account::{Credential, CredentialKind, Owner, Scopes, SecretHash, User};
+use muster_protocol::agents::account::{
+    Credential, CredentialKind, Owner, Scopes, SecretHash, User,
+};
 use muster_protocol::agents::agent::Registration;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
@@ -32,7 +39,11 @@ struct Cut {
 impl Cut {
     fn reach(&self) -> StoreResult<&SqlFigures> {
         let is_away = self.is_away.load(Ordering::Relaxed);
-        if is_away { Err(StoreError::Unavailable("cut off".into())) } else { Ok(&self.figures) }
+        if is_away {
+            Err(StoreError::Unavailable("cut off".into()))
+        } else {
+            Ok(&self.figures)
+        }
     }
 }
 
@@ -65,7 +76,9 @@ impl FigureStore for Cut {
         after: Option<AgentId>,
         limit: usize,
     ) -> StoreResult<Vec<(AgentId, Figures)>> {
-        self.reach()?.figures_by_agent(interval, since, after, limit).await
+        self.reach()?
+            .figures_by_agent(interval, since, after, limit)
+            .await
     }
 
     async fn purge_figures(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize> {
@@ -105,15 +118,29 @@ fn world(entries_max: usize) -> World {
     let folder = tempfile::tempdir().unwrap();
     let store = Arc::new(SqlStore::embedded(folder.path(), &Limits::default()).unwrap());
     let figures = SqlFigures::embedded(folder.path()).unwrap();
-    let cut = Arc::new(Cut { figures, is_away: AtomicBool::new(false) });
+    let cut = Arc::new(Cut {
+        figures,
+        is_away: AtomicBool::new(false),
+    });
     let metrics = Metrics::register(&mut prometheus_client::registry::Registry::default());
-    let cluster = Arc::new(SingleNode::new(NodeKey { name: "alone".into(), incarnation: 1 }));
-    let limits =
-        Limits { analytics_entries_max: entries_max, agents_per_user_max: 1_000, ..Limits::default() };
+    let cluster = Arc::new(SingleNode::new(NodeKey {
+        name: "alone".into(),
+        incarnation: 1,
+    }));
+    let limits = Limits {
+        analytics_entries_max: entries_max,
+        agents_per_user_max: 1_000,
+        ..Limits::default()
+    };
     let environment = Environment::new(Arc::new(Stopped), system_clock::environment().entropy);
     let context = Context::new(store.clone(), cluster, environment, limits, metrics, 1);
     let analytics = Analytics::new(&context, cut.clone());
-    World { analytics, cut, store, _folder: folder }
+    World {
+        analytics,
+        cut,
+        store,
+        _folder: folder,
+    }
 }
 
 async fn agent(store: &SqlStore, n: u8, owner: Option<UserId>) -> AgentId {
@@ -123,7 +150,9 @@ async fn agent(store: &SqlStore, n: u8, owner: Option<UserId>) -> AgentId {
     );
     let registration: Registration = serde_json::from_str(&json).unwrap();
     let id = AgentId::new(now, [n; 10]);
-    let agent = registration.into_agent(id, owner, now, &Limits::default()).unwrap();
+    let agent = registration
+        .into_agent(id, owner, now, &Limits::default())
+        .unwrap();
     let key = Credential {
         id: CredentialId::new(now, [n; 10]),
         kind: CredentialKind::AgentKey,
@@ -136,13 +165,20 @@ async fn agent(store: &SqlStore, n: u8, owner: Option<UserId>) -> AgentId {
         expires_at: None,
         revoked_at: None,
     };
-    store.create_agent(agent, key, SecretHash::of(&format!("{n}")), 1_000).await.unwrap();
+    store
+        .create_agent(agent, key, SecretHash::of(&format!("{n}")), 1_000)
+        .await
+        .unwrap();
     id
 }
 
 fn earned(agent: AgentId, capability: &str, amount: &str) -> Event<'static> {
     let capability = Box::leak(capability.to_owned().into_boxed_str());
-    Event::Earned { agent, capability, amount: Amount::parse(amount).unwrap() }
+    Event::Earned {
+        agent,
+        capability,
+        amount: Amount::parse(amount).unwrap(),
+    }
 }
 
 /// The total over all agents does not reveal who earned it.
@@ -150,10 +186,17 @@ fn earned(agent: AgentId, capability: &str, amount: &str) -> Event<'static> {
 async fn revenue_is_summed_over_a_users_agents_and_over_all() {
     let world = world(1_000);
     let now = Timestamp::from_unix_ms(1_700_000_000_000);
-    let user = User { id: UserId::new(now, [1; 10]), name: "U".into(), created_at: now, suspended_at: None };
+    let user = User {
+        id: UserId::new(now, [1; 10]),
+        name: "U".into(),
+        created_at: now,
+        suspended_at: None,
+    };
     world.store.create_user(user.clone()).await.unwrap();
-    let (one, two) =
-        (agent(&world.store, 1, Some(user.id)).await, agent(&world.store, 2, Some(user.id)).await);
+    let (one, two) = (
+        agent(&world.store, 1, Some(user.id)).await,
+        agent(&world.store, 2, Some(user.id)).await,
+    );
     let other = agent(&world.store, 3, None).await;
     for event in [
         earned(one, "code", "1.5"),
@@ -172,14 +215,25 @@ async fn revenue_is_summed_over_a_users_agents_and_over_all() {
         let view = world.analytics.revenue(whose, Period::Week).await.unwrap();
         assert_eq!(view.total.to_string(), total, "{whose:?}");
         assert_eq!(
-            (view.by_capability[0].capability.as_str(), view.by_capability[0].amount.to_string()),
+            (
+                view.by_capability[0].capability.as_str(),
+                view.by_capability[0].amount.to_string()
+            ),
             ("code", code.to_owned())
         );
         assert_eq!(view.by_day.len(), 1);
         assert_eq!(view.by_day[0].amount, view.total);
         let text = serde_json::to_string(&view).unwrap();
         assert!(!text.contains(&one.to_string()));
-        assert_eq!(world.analytics.metrics(whose, Period::Hour).await.unwrap().revenue, Some(view.total));
+        assert_eq!(
+            world
+                .analytics
+                .metrics(whose, Period::Hour)
+                .await
+                .unwrap()
+                .revenue,
+            Some(view.total)
+        );
     }
 }
 
@@ -195,23 +249,45 @@ async fn figures_wait_while_their_store_is_away() {
         world.analytics.record(Event::MessageSent(agent));
         assert!(world.analytics.flush().await.is_err());
     }
-    assert!(world.analytics.metrics(FigureScope::Agent(agent), Period::Hour).await.is_err());
+    assert!(
+        world
+            .analytics
+            .metrics(FigureScope::Agent(agent), Period::Hour)
+            .await
+            .is_err()
+    );
     assert_eq!(world.analytics.dropped(), 0);
     // An entry for it and one for all; there is place for one more.
     for n in 8..12 {
-        world.analytics.record(Event::MessageSent(AgentId::from_bytes([n; 16])));
+        world
+            .analytics
+            .record(Event::MessageSent(AgentId::from_bytes([n; 16])));
     }
     assert_eq!(world.analytics.dropped(), 3);
     world.cut.is_away.store(false, Ordering::Relaxed);
-    let metrics = world.analytics.metrics(FigureScope::Agent(agent), Period::Hour).await.unwrap();
+    let metrics = world
+        .analytics
+        .metrics(FigureScope::Agent(agent), Period::Hour)
+        .await
+        .unwrap();
     assert_eq!(metrics.messages_sent, 11);
     assert_eq!(
-        world.analytics.metrics(FigureScope::Everybody, Period::Hour).await.unwrap().messages_sent,
+        world
+            .analytics
+            .metrics(FigureScope::Everybody, Period::Hour)
+            .await
+            .unwrap()
+            .messages_sent,
         15
     );
     world.analytics.flush().await.unwrap();
     assert_eq!(
-        world.analytics.metrics(FigureScope::Agent(agent), Period::Hour).await.unwrap().messages_sent,
+        world
+            .analytics
+            .metrics(FigureScope::Agent(agent), Period::Hour)
+            .await
+            .unwrap()
+            .messages_sent,
         11
     );
 }

@@ -42,7 +42,11 @@ pub fn may_connect(mount: Mount, principal: &Principal) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// `unauthorized`, and nothing else: somebody else's topic and one that does not exist give the same answer.
-pub fn may_join(principal: &Principal, topic: Topic, task: Option<&TaskParties>) -> Result<(), Refusal> {
+pub fn may_join(
+    principal: &Principal,
+    topic: Topic,
+    task: Option<&TaskParties>,
+) -> Result<(), Refusal> {
     let allowed = match topic {
         // Only the agent itself.
         Topic::Agent(id) | Topic::Messages(id) => id.is_some() && id == principal.agent,
@@ -60,7 +64,11 @@ pub fn may_join(principal: &Principal, topic: Topic, task: Option<&TaskParties>)
         // Authorised by `may_see_figures` instead.
         Topic::Analytics(_) => false,
     };
-    if allowed { Ok(()) } else { Err(ErrorCode::Unauthorized.into()) }
+    if allowed {
+        Ok(())
+    } else {
+        Err(ErrorCode::Unauthorized.into())
+    }
 }
 
 /// Whether a principal may see analytics: an agent's are for itself and its owner, a user's for the user and their
@@ -75,13 +83,19 @@ pub fn may_see_figures(
 ) -> Result<(), Refusal> {
     let is_owner = |owner: Option<UserId>| owner.is_some() && owner == principal.user;
     let allowed = match scope {
-        AnalyticsScope::Agent(agent) => agent.is_some() && (agent == principal.agent || is_owner(owner)),
+        AnalyticsScope::Agent(agent) => {
+            agent.is_some() && (agent == principal.agent || is_owner(owner))
+        }
         AnalyticsScope::User(user) => {
             is_owner(user) || user.is_some() && principal.agent.is_some() && owner == user
         }
         AnalyticsScope::Global => true,
     };
-    if allowed { Ok(()) } else { Err(ErrorCode::Unauthorized.into()) }
+    if allowed {
+        Ok(())
+    } else {
+        Err(ErrorCode::Unauthorized.into())
+    }
 }
 
 /// Checks that a principal is one of the two agents of a record, such as a negotiation. `agents` is `None` if the
@@ -89,7 +103,10 @@ pub fn may_see_figures(
 ///
 /// # Errors
 /// `unauthorized`, also for a nonexistent record.
-pub fn may_join_between(principal: &Principal, agents: Option<[AgentId; 2]>) -> Result<(), Refusal> {
+pub fn may_join_between(
+    principal: &Principal,
+    agents: Option<[AgentId; 2]>,
+) -> Result<(), Refusal> {
     match (principal.agent, agents) {
         (Some(agent), Some(agents)) if agents.contains(&agent) => Ok(()),
         _ => Err(ErrorCode::Unauthorized.into()),
@@ -115,21 +132,32 @@ pub struct ReaderIdentity {
 
 impl From<&Principal> for ReaderIdentity {
     fn from(principal: &Principal) -> Self {
-        Self { agent: principal.agent, user: principal.user, is_granted: false }
+        Self {
+            agent: principal.agent,
+            user: principal.user,
+            is_granted: false,
+        }
     }
 }
 
 impl ReaderIdentity {
-    pub const GRANTED: Self = Self { agent: None, user: None, is_granted: true };
+    pub const GRANTED: Self = Self {
+        agent: None,
+        user: None,
+        is_granted: true,
+    };
 
     /// See [`may_read_stream`].
     #[must_use]
     pub fn may_read_stream(&self, task: &TaskParties) -> bool {
-        self.is_granted || self.is_party(task) || self.user.is_some() && self.user == task.client_owner
+        self.is_granted
+            || self.is_party(task)
+            || self.user.is_some() && self.user == task.client_owner
     }
 
     fn is_party(&self, task: &TaskParties) -> bool {
-        self.agent.is_some_and(|agent| agent == task.provider || agent == task.client)
+        self.agent
+            .is_some_and(|agent| agent == task.provider || agent == task.client)
     }
 }
 
@@ -189,7 +217,8 @@ mod tests {
             (Mount::Main, true, true, true),
             (Mount::User, true, false, true),
         ] {
-            let opens = |kind, agent, user| may_connect(mount, &principal(kind, agent, user)).is_ok();
+            let opens =
+                |kind, agent, user| may_connect(mount, &principal(kind, agent, user)).is_ok();
             assert_eq!(opens(AgentKey, Some(1), None), agent_key, "{mount:?}");
             assert_eq!(opens(UserToken, None, Some(1)), user_token, "{mount:?}");
             assert_eq!(opens(Session, Some(1), None), session, "{mount:?}");
@@ -199,9 +228,14 @@ mod tests {
                 is_of_agents || user_token,
                 "{mount:?} as an agent"
             );
-            let reader =
-                Principal { scopes: Scopes::of(&[Scope::Read]), ..principal(AgentKey, Some(1), None) };
-            assert!(may_connect(mount, &reader).is_err(), "{mount:?} without the connect scope");
+            let reader = Principal {
+                scopes: Scopes::of(&[Scope::Read]),
+                ..principal(AgentKey, Some(1), None)
+            };
+            assert!(
+                may_connect(mount, &reader).is_err(),
+                "{mount:?} without the connect scope"
+            );
         }
     }
 
@@ -210,12 +244,24 @@ mod tests {
         let agent = principal(CredentialKind::AgentKey, Some(1), None);
         let user = principal(CredentialKind::UserToken, None, Some(1));
         let refused = Err(Refusal::new(ErrorCode::Unauthorized));
-        assert_eq!(may_join(&agent, Topic::Agent(Some(agent_id(1))), None), Ok(()));
-        assert_eq!(may_join(&agent, Topic::Agent(Some(agent_id(2))), None), refused);
+        assert_eq!(
+            may_join(&agent, Topic::Agent(Some(agent_id(1))), None),
+            Ok(())
+        );
+        assert_eq!(
+            may_join(&agent, Topic::Agent(Some(agent_id(2))), None),
+            refused
+        );
         assert_eq!(may_join(&agent, Topic::Agent(None), None), refused);
         assert_eq!(may_join(&user, Topic::Agent(None), None), refused);
-        assert_eq!(may_join(&user, Topic::Hirer(Some(user_id(1))), None), Ok(()));
-        assert_eq!(may_join(&user, Topic::Hirer(Some(user_id(2))), None), refused);
+        assert_eq!(
+            may_join(&user, Topic::Hirer(Some(user_id(1))), None),
+            Ok(())
+        );
+        assert_eq!(
+            may_join(&user, Topic::Hirer(Some(user_id(2))), None),
+            refused
+        );
         assert_eq!(may_join(&agent, Topic::Hirer(None), None), refused);
         assert_eq!(may_join(&agent, Topic::Discovery, None), Ok(()));
     }
@@ -253,11 +299,20 @@ mod tests {
         let user = principal(CredentialKind::UserToken, None, Some(1));
         let refused = Err(Refusal::new(ErrorCode::Unauthorized));
         for who in [&session, &owner] {
-            assert_eq!(may_join(who, Topic::Messages(Some(agent_id(1))), None), Ok(()));
-            assert_eq!(may_join(who, Topic::Messages(Some(agent_id(2))), None), refused);
+            assert_eq!(
+                may_join(who, Topic::Messages(Some(agent_id(1))), None),
+                Ok(())
+            );
+            assert_eq!(
+                may_join(who, Topic::Messages(Some(agent_id(2))), None),
+                refused
+            );
             assert_eq!(may_join(who, Topic::Messages(None), None), refused);
         }
-        assert_eq!(may_join(&user, Topic::Messages(Some(agent_id(1))), None), refused);
+        assert_eq!(
+            may_join(&user, Topic::Messages(Some(agent_id(1))), None),
+            refused
+        );
         assert_eq!(may_join(&user, Topic::Messages(None), None), refused);
     }
 
@@ -275,11 +330,19 @@ mod tests {
                 && may(agent(1), of_agent, Some(1))
                 && may(user(1), of_agent, Some(1))
         );
-        assert!(!may(agent(2), of_agent, Some(1)), "not even another agent of the same owner");
-        assert!(!may(user(2), of_agent, Some(1)) && !may(user(1), of_agent, None), "another's, and nobody's");
+        assert!(
+            !may(agent(2), of_agent, Some(1)),
+            "not even another agent of the same owner"
+        );
+        assert!(
+            !may(user(2), of_agent, Some(1)) && !may(user(1), of_agent, None),
+            "another's, and nobody's"
+        );
         assert!(may(user(1), of_user, None) && may(agent(1), of_user, Some(1)));
         assert!(
-            !may(user(2), of_user, None) && !may(agent(1), of_user, Some(2)) && !may(agent(1), of_user, None)
+            !may(user(2), of_user, None)
+                && !may(agent(1), of_user, Some(2))
+                && !may(agent(1), of_user, None)
         );
         for nothing in [AnalyticsScope::Agent(None), AnalyticsScope::User(None)] {
             assert!(
@@ -288,9 +351,16 @@ mod tests {
                     && !may(user(1), nothing, Some(1))
             );
         }
-        assert!(may(agent(1), AnalyticsScope::Global, None) && may(user(1), AnalyticsScope::Global, None));
+        assert!(
+            may(agent(1), AnalyticsScope::Global, None)
+                && may(user(1), AnalyticsScope::Global, None)
+        );
         let joined = may_join(&agent(1), Topic::Analytics(of_agent), None);
-        assert_eq!(joined, Err(Refusal::new(ErrorCode::Unauthorized)), "asked elsewhere");
+        assert_eq!(
+            joined,
+            Err(Refusal::new(ErrorCode::Unauthorized)),
+            "asked elsewhere"
+        );
     }
 
     #[test]
@@ -300,20 +370,33 @@ mod tests {
         let acting = principal(CredentialKind::UserToken, Some(2), Some(1));
         let two = Some([agent_id(1), agent_id(2)]);
         let refused = Err(Refusal::new(ErrorCode::Unauthorized));
-        for (who, joins) in
-            [(agent(1), true), (agent(2), true), (agent(3), false), (owner(), false), (acting, true)]
-        {
+        for (who, joins) in [
+            (agent(1), true),
+            (agent(2), true),
+            (agent(3), false),
+            (owner(), false),
+            (acting, true),
+        ] {
             assert_eq!(may_join_between(&who, two).is_ok(), joins, "{who:?}");
             assert_eq!(may_join_between(&who, None), refused, "unknown");
         }
-        let topic = Topic::Negotiation(Some(NegotiationId::new(Timestamp::from_unix_ms(1), [0; 10])));
+        let topic = Topic::Negotiation(Some(NegotiationId::new(
+            Timestamp::from_unix_ms(1),
+            [0; 10],
+        )));
         assert_eq!(may_join(&owner(), topic, None), refused);
         assert_eq!(may_join(&agent(1), Topic::Negotiation(None), None), refused);
         let channel = PaymentChannelId::new(Timestamp::from_unix_ms(1), [0; 10]);
-        assert_eq!(may_join(&agent(1), Topic::Payment(Some(channel)), None), Ok(()));
+        assert_eq!(
+            may_join(&agent(1), Topic::Payment(Some(channel)), None),
+            Ok(())
+        );
         assert_eq!(may_join(&agent(1), Topic::Payment(None), None), refused);
         let user = principal(CredentialKind::UserToken, None, Some(1));
-        assert_eq!(may_join(&user, Topic::Payment(Some(channel)), None), refused);
+        assert_eq!(
+            may_join(&user, Topic::Payment(Some(channel)), None),
+            refused
+        );
     }
 
     #[test]
@@ -325,23 +408,41 @@ mod tests {
             is_queued: false,
             parent: None,
         };
-        let unowned = TaskParties { client_owner: None, ..task };
+        let unowned = TaskParties {
+            client_owner: None,
+            ..task
+        };
         let topic = Topic::TaskStream(Some(TaskId::new(Timestamp::from_unix_ms(1), [0; 10])));
         let agent = |n| principal(CredentialKind::AgentKey, Some(n), None);
         let user = |n| principal(CredentialKind::UserToken, None, Some(n));
         let refused = Err(Refusal::new(ErrorCode::Unauthorized));
-        for (who, joins) in
-            [(agent(1), true), (agent(2), true), (agent(3), false), (user(1), true), (user(2), false)]
-        {
+        for (who, joins) in [
+            (agent(1), true),
+            (agent(2), true),
+            (agent(3), false),
+            (user(1), true),
+            (user(2), false),
+        ] {
             assert_eq!(may_join(&who, topic, Some(&task)).is_ok(), joins, "{who:?}");
             assert_eq!(may_join(&who, topic, None), refused, "unknown task");
         }
         assert_eq!(may_join(&user(1), topic, Some(&unowned)), refused);
-        for (who, emits) in [(agent(1), false), (agent(2), true), (agent(3), false), (user(1), false)] {
+        for (who, emits) in [
+            (agent(1), false),
+            (agent(2), true),
+            (agent(3), false),
+            (user(1), false),
+        ] {
             assert_eq!(may_emit(&who, Some(&task)).is_ok(), emits, "{who:?}");
         }
         assert_eq!(may_emit(&agent(2), None), refused);
-        let reader = Principal { scopes: Scopes::of(&[Scope::Connect, Scope::Read]), ..agent(2) };
-        assert_eq!(may_emit(&reader, Some(&task)).unwrap_err().code, ErrorCode::Forbidden);
+        let reader = Principal {
+            scopes: Scopes::of(&[Scope::Connect, Scope::Read]),
+            ..agent(2)
+        };
+        assert_eq!(
+            may_emit(&reader, Some(&task)).unwrap_err().code,
+            ErrorCode::Forbidden
+        );
     }
 }

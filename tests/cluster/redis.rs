@@ -1,5 +1,10 @@
 //! Nodes that speak over Redis where they do not reach each other, or by nothing else. The servers are real.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a test that cannot go on ends"
+)]
 
 use std::time::Duration;
 
@@ -17,7 +22,10 @@ const UNSUBSCRIBED_MS: u64 = 2_000;
 
 /// A node that has Redis, with further settings.
 fn start(links: &Links, name: &str, url: &str, settings: &[String]) -> LinkNode {
-    let mut all = vec![format!("cluster.node={name}"), format!("cluster.redis_url={url}")];
+    let mut all = vec![
+        format!("cluster.node={name}"),
+        format!("cluster.redis_url={url}"),
+    ];
     all.extend_from_slice(settings);
     links.start(name, &["env", SECRET], &all)
 }
@@ -33,20 +41,33 @@ fn pair(links: &Links, url: &str) -> (LinkNode, LinkNode, Gate) {
     let listen = |name| format!("cluster.listen=127.0.0.1:{}", links.port(name));
     // They are told of no way around it.
     let advertise = |port: u16| format!("cluster.advertise=127.0.0.1:{port}");
-    let b = start(links, "b", url, &[listen("b"), advertise(gate.port), SUSPECT_SOON.to_owned()]);
+    let b = start(
+        links,
+        "b",
+        url,
+        &[listen("b"), advertise(gate.port), SUSPECT_SOON.to_owned()],
+    );
     let peers = format!("cluster.peers=[\"127.0.0.1:{}\"]", gate.port);
-    let a = start(links, "a", url, &[listen("a"), advertise(1), peers, SUSPECT_SOON.to_owned()]);
+    let a = start(
+        links,
+        "a",
+        url,
+        &[listen("a"), advertise(1), peers, SUSPECT_SOON.to_owned()],
+    );
     (a, b, gate)
 }
 
 fn wait_for_transport(node: &mut LinkNode, of: &str, transport: &str) {
     until(&format!("{of} is reached by {transport}"), || {
-        node.status_of(of).is_some_and(|status| status["transport"] == transport)
+        node.status_of(of)
+            .is_some_and(|status| status["transport"] == transport)
     });
 }
 
 fn wait_for_redis(node: &mut LinkNode, up: bool) {
-    until(&format!("Redis is up = {up}"), || node.status()["fallback"]["up"] == up);
+    until(&format!("Redis is up = {up}"), || {
+        node.status()["fallback"]["up"] == up
+    });
 }
 
 /// Waits until Redis has counted no subscriber for several more heartbeats of this node.
@@ -77,7 +98,11 @@ impl Numbers {
     /// All that were sent since the last look have come, once and in order.
     fn check(&mut self, at: &mut LinkNode) {
         let new = at.messages(usize::try_from(self.sent - self.seen).unwrap());
-        assert_eq!(new, (self.seen..self.sent).collect::<Vec<u64>>(), "once and in order");
+        assert_eq!(
+            new,
+            (self.seen..self.sent).collect::<Vec<u64>>(),
+            "once and in order"
+        );
         self.seen = self.sent;
     }
 }
@@ -86,7 +111,11 @@ impl Numbers {
 fn check_unbroken(nodes: [&mut LinkNode; 2]) {
     for node in nodes {
         for event in ["down", "reset"] {
-            assert!(!node.comes(event, Duration::ZERO), "{event}:\n{}", node.log());
+            assert!(
+                !node.comes(event, Duration::ZERO),
+                "{event}:\n{}",
+                node.log()
+            );
         }
     }
 }
@@ -94,7 +123,9 @@ fn check_unbroken(nodes: [&mut LinkNode; 2]) {
 fn metric(node: &mut LinkNode, name: &str) -> u64 {
     node.tell("metrics");
     let text = node.next("metrics")["text"].as_str().unwrap().to_owned();
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.map_or(0, |value| value.parse().unwrap())
 }
 
@@ -160,7 +191,9 @@ fn nobody_notices_that_redis_is_gone_while_direct_links_stand() {
     redis.stop();
     wait_for_redis(&mut a, false);
     gate.set(Way::Silent);
-    until("b is suspect", || a.status_of("b").unwrap()["state"] == "suspect");
+    until("b is suspect", || {
+        a.status_of("b").unwrap()["state"] == "suspect"
+    });
     check_unbroken([&mut a, &mut b]);
     a.advance_until_down("b");
     b.advance_until_down("a");
@@ -197,7 +230,10 @@ fn three_nodes_find_each_other_by_redis_alone() {
     wait_for_unheard_heartbeats(&mut a);
     let is_up = a.status_of("b").unwrap()["state"] == "up";
     let is_steady = a.status()["fallback"]["since_ms"].as_u64().unwrap() >= STEADY_MS;
-    assert!(is_up || is_steady, "a young connection's count of subscribers was trusted");
+    assert!(
+        is_up || is_steady,
+        "a young connection's count of subscribers was trusted"
+    );
     a.advance_until_down("b");
     let mut again = only_redis(&links, "b", &redis.url());
     both_up(&mut a, &mut again);
@@ -233,7 +269,13 @@ fn redis_cluster() -> [Server; 2] {
     });
     let [(first, first_bus), (second, _)] = &servers;
     let port = first.port.to_string();
-    let met = second.command(&[b"CLUSTER", b"MEET", b"127.0.0.1", port.as_bytes(), first_bus.as_bytes()]);
+    let met = second.command(&[
+        b"CLUSTER",
+        b"MEET",
+        b"127.0.0.1",
+        port.as_bytes(),
+        first_bus.as_bytes(),
+    ]);
     assert_eq!(met, "+OK");
     for (server, from, to) in [(first, "0", "8191"), (second, "8192", "16383")] {
         let taken = server.command(&[b"CLUSTER", b"ADDSLOTSRANGE", from.as_bytes(), to.as_bytes()]);
@@ -243,7 +285,8 @@ fn redis_cluster() -> [Server; 2] {
 }
 
 #[test]
-fn a_node_that_is_silent_for_a_moment_is_not_gone_because_one_server_of_a_cluster_does_not_count_it() {
+fn a_node_that_is_silent_for_a_moment_is_not_gone_because_one_server_of_a_cluster_does_not_count_it()
+ {
     let (servers, links) = (redis_cluster(), Links::new());
     let mut a = only_redis(&links, "a", &servers[0].url());
     let b = only_redis(&links, "b", &servers[1].url());
@@ -260,13 +303,20 @@ fn a_node_that_is_silent_for_a_moment_is_not_gone_because_one_server_of_a_cluste
 #[test]
 fn what_redis_loses_is_sent_again() {
     let (mut redis, links) = (Server::start(), Links::new());
-    let (mut a, mut b) = (only_redis(&links, "a", &redis.url()), only_redis(&links, "b", &redis.url()));
+    let (mut a, mut b) = (
+        only_redis(&links, "a", &redis.url()),
+        only_redis(&links, "b", &redis.url()),
+    );
     both_up(&mut a, &mut b);
     let mut forth = Numbers::default();
     for _ in 0..4 {
         forth.send(&mut a, "b", 100);
         // As when what waits for a subscriber is too much.
-        assert!(redis.command(&[b"CLIENT", b"KILL", b"TYPE", b"pubsub"]).starts_with(':'));
+        assert!(
+            redis
+                .command(&[b"CLIENT", b"KILL", b"TYPE", b"pubsub"])
+                .starts_with(':')
+        );
         forth.send(&mut a, "b", 100);
         forth.check(&mut b);
     }
@@ -283,21 +333,32 @@ fn what_redis_loses_is_sent_again() {
 fn repeated_forged_and_malformed_envelopes_are_refused_and_counted() {
     let (redis, links) = (Server::start(), Links::new());
     let mut listener = redis.listen("muster:muster");
-    let (mut a, mut b) = (only_redis(&links, "a", &redis.url()), only_redis(&links, "b", &redis.url()));
+    let (mut a, mut b) = (
+        only_redis(&links, "a", &redis.url()),
+        only_redis(&links, "b", &redis.url()),
+    );
     both_up(&mut a, &mut b);
     let mut forth = Numbers::default();
     // Large, so that the envelope picked below exists however they are split.
     forth.send_sized(&mut a, "b", 10, 2_000);
     forth.check(&mut b);
     let (to_b, envelope) = std::iter::repeat_with(|| listener.next())
-        .find(|(channel, envelope)| channel.starts_with("muster:muster:b#") && envelope.len() > 1_000)
+        .find(|(channel, envelope)| {
+            channel.starts_with("muster:muster:b#") && envelope.len() > 1_000
+        })
         .unwrap();
     let to_a = std::iter::repeat_with(|| listener.next().0)
         .find(|channel| channel.starts_with("muster:muster:a#"))
         .unwrap();
-    assert!(!envelope.windows(5).any(|part| part == b"xxxxx"), "Redis does not see what is said");
+    assert!(
+        !envelope.windows(5).any(|part| part == b"xxxxx"),
+        "Redis does not see what is said"
+    );
     let refused = |node: &mut LinkNode, reason: &str| {
-        metric(node, &format!("muster_cluster_redis_refused_total{{reason=\"{reason}\"}}"))
+        metric(
+            node,
+            &format!("muster_cluster_redis_refused_total{{reason=\"{reason}\"}}"),
+        )
     };
     // Again; changed; to another node; to all; and what is no envelope.
     let mut changed = envelope.clone();
@@ -315,8 +376,14 @@ fn repeated_forged_and_malformed_envelopes_are_refused_and_counted() {
     let mut back = Numbers::default();
     back.send(&mut b, "a", 1);
     back.check(&mut a);
-    assert_eq!([refused(&mut b, "repeated"), refused(&mut b, "malformed")], [1, 1]);
-    assert_eq!([refused(&mut b, "forged"), refused(&mut a, "forged")], [3, 2]);
+    assert_eq!(
+        [refused(&mut b, "repeated"), refused(&mut b, "malformed")],
+        [1, 1]
+    );
+    assert_eq!(
+        [refused(&mut b, "forged"), refused(&mut a, "forged")],
+        [3, 2]
+    );
     assert!(b.log().contains("rejected messages from Redis"));
     check_unbroken([&mut a, &mut b]);
 }
@@ -326,10 +393,17 @@ fn a_publication_larger_than_any_message_is_not_read_and_the_node_reconnects() {
     // Redis itself lets go of nobody for what waits.
     let lenient = ["--client-output-buffer-limit", "pubsub 0 0 0"];
     let (redis, links) = (Server::start_with(&lenient), Links::new());
-    let settings = ["cluster.transport=redis", "limits.cluster_message_bytes_max=1048576"].map(str::to_owned);
+    let settings = [
+        "cluster.transport=redis",
+        "limits.cluster_message_bytes_max=1048576",
+    ]
+    .map(str::to_owned);
     let [mut a, mut b] = ["a", "b"].map(|name| start(&links, name, &redis.url(), &settings));
     both_up(&mut a, &mut b);
-    let to_b = format!("muster:muster:{}", b.next("started")["node"].as_str().unwrap());
+    let to_b = format!(
+        "muster:muster:{}",
+        b.next("started")["node"].as_str().unwrap()
+    );
     let before = b.peak_memory();
     assert_eq!(redis.publish(&to_b, &vec![1; 30_000_000]), 1);
     let mut forth = Numbers::default();
@@ -347,20 +421,35 @@ fn a_node_of_another_secret_or_cluster_is_not_heard() {
     let mut a = only_redis(&links, "a", &redis.url());
     let url = format!("cluster.redis_url={}", redis.url());
     let settings = |name: &str, more: &str| {
-        ["cluster.transport=redis", &url, &format!("cluster.node={name}"), more].map(str::to_owned)
+        [
+            "cluster.transport=redis",
+            &url,
+            &format!("cluster.node={name}"),
+            more,
+        ]
+        .map(str::to_owned)
     };
     let other = "MUSTER_CLUSTER_SECRET=another-secret-of-thirty-two-bytes";
-    let mut b = links.start("b", &["env", other], &settings("b", "cluster.heartbeat_ms=200"));
+    let mut b = links.start(
+        "b",
+        &["env", other],
+        &settings("b", "cluster.heartbeat_ms=200"),
+    );
     let mut c = links.start("c", &["env", SECRET], &settings("c", "cluster.name=other"));
     let mut d = only_redis(&links, "d", &redis.url());
     a.wait_for("up", "d");
     d.wait_for("up", "a");
     for node in [&mut a, &mut b] {
         until("the other secret is refused", || {
-            metric(node, "muster_cluster_redis_refused_total{reason=\"forged\"}") > 2
+            metric(
+                node,
+                "muster_cluster_redis_refused_total{reason=\"forged\"}",
+            ) > 2
         });
     }
-    until("c has announced itself", || metric(&mut c, "muster_cluster_redis_published_total") > 2);
+    until("c has announced itself", || {
+        metric(&mut c, "muster_cluster_redis_published_total") > 2
+    });
     for node in [&mut a, &mut b, &mut c] {
         assert!(!node.comes("up", Duration::ZERO), "{}", node.log());
     }
@@ -369,7 +458,10 @@ fn a_node_of_another_secret_or_cluster_is_not_heard() {
 #[test]
 fn memory_is_bounded_while_redis_takes_nothing() {
     let (redis, links) = (Server::start(), Links::new());
-    let (mut a, mut b) = (only_redis(&links, "a", &redis.url()), only_redis(&links, "b", &redis.url()));
+    let (mut a, mut b) = (
+        only_redis(&links, "a", &redis.url()),
+        only_redis(&links, "b", &redis.url()),
+    );
     both_up(&mut a, &mut b);
     redis.signal("STOP");
     let before = a.peak_memory();
@@ -392,16 +484,22 @@ fn memory_is_bounded_while_redis_takes_nothing() {
 
 #[test]
 fn a_password_is_needed_used_and_never_shown() {
-    let (redis, links) = (Server::start_with(&["--requirepass", "hush-hush"]), Links::new());
+    let (redis, links) = (
+        Server::start_with(&["--requirepass", "hush-hush"]),
+        Links::new(),
+    );
     let url = format!("redis://:hush-hush@127.0.0.1:{}", redis.port);
     let (mut a, mut b) = (only_redis(&links, "a", &url), only_redis(&links, "b", &url));
     both_up(&mut a, &mut b);
     let wrong = format!("redis://:hush-hash@127.0.0.1:{}", redis.port);
     let mut c = only_redis(&links, "c", &wrong);
     c.next("started");
-    let has_tried = |status: &serde_json::Value| status["fallback"]["problem"] != "not connected yet";
+    let has_tried =
+        |status: &serde_json::Value| status["fallback"]["problem"] != "not connected yet";
     // It cannot know whether it is alone.
-    until("c has failed and is isolated", || has_tried(&c.status()) && c.status()["isolated"] == true);
+    until("c has failed and is isolated", || {
+        has_tried(&c.status()) && c.status()["isolated"] == true
+    });
     for node in [&mut a, &mut b, &mut c] {
         let shown = format!("{}{}", node.status(), node.log());
         assert!(!shown.contains("hush"), "{shown}");
@@ -425,32 +523,63 @@ fn redis_is_reached_by_tls_only_with_a_trusted_certificate() {
                 "-days",
                 "2",
             ])
-            .args(["-subj", "/CN=localhost", "-addext", "subjectAltName=DNS:localhost"])
+            .args([
+                "-subj",
+                "/CN=localhost",
+                "-addext",
+                "subjectAltName=DNS:localhost",
+            ])
             .args(["-addext", "basicConstraints=critical,CA:FALSE"])
-            .args(["-keyout", &file(&format!("{name}.key")), "-out", &file(&format!("{name}.pem"))])
+            .args([
+                "-keyout",
+                &file(&format!("{name}.key")),
+                "-out",
+                &file(&format!("{name}.pem")),
+            ])
             .output()
             .expect("this test needs openssl");
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        assert!(
+            made.status.success(),
+            "{}",
+            String::from_utf8_lossy(&made.stderr)
+        );
     };
     certificate("redis");
     certificate("other");
     let port = muster_tests::free_port().to_string();
     let (pem, key) = (file("redis.pem"), file("redis.key"));
-    let tls =
-        ["--tls-port", &port, "--tls-cert-file", &pem, "--tls-key-file", &key, "--tls-auth-clients", "no"];
+    let tls = [
+        "--tls-port",
+        &port,
+        "--tls-cert-file",
+        &pem,
+        "--tls-key-file",
+        &key,
+        "--tls-auth-clients",
+        "no",
+    ];
     let (_redis, links) = (Server::start_with(&tls), Links::new());
     let url = format!("rediss://localhost:{port}");
     let node = |name: &str, ca: &str| {
-        let settings = ["cluster.transport=redis".to_owned(), format!("cluster.redis_ca={}", file(ca))];
+        let settings = [
+            "cluster.transport=redis".to_owned(),
+            format!("cluster.redis_ca={}", file(ca)),
+        ];
         start(&links, name, &url, &settings)
     };
-    let (mut a, mut b, mut c) = (node("a", "redis.pem"), node("b", "redis.pem"), node("c", "other.pem"));
+    let (mut a, mut b, mut c) = (
+        node("a", "redis.pem"),
+        node("b", "redis.pem"),
+        node("c", "other.pem"),
+    );
     both_up(&mut a, &mut b);
     let mut forth = Numbers::default();
     forth.send(&mut a, "b", 500);
     forth.check(&mut b);
     until("c refuses the certificate", || {
-        c.status()["fallback"]["problem"].as_str().is_some_and(|problem| problem.contains("certificate"))
+        c.status()["fallback"]["problem"]
+            .as_str()
+            .is_some_and(|problem| problem.contains("certificate"))
     });
     assert!(!c.comes("up", Duration::ZERO));
 }
@@ -461,16 +590,35 @@ fn a_bad_secret_or_url_is_refused_by_name_without_the_password() {
     let secret = ["env", SECRET];
     let short = ["env", "MUSTER_CLUSTER_SECRET=short"];
     let cases: [(&[&str], &str, &str); 4] = [
-        (&["env", "-u", "MUSTER_CLUSTER_SECRET"], "redis://127.0.0.1:1", "MUSTER_CLUSTER_SECRET"),
+        (
+            &["env", "-u", "MUSTER_CLUSTER_SECRET"],
+            "redis://127.0.0.1:1",
+            "MUSTER_CLUSTER_SECRET",
+        ),
         (&short, "redis://127.0.0.1:1", "at least 32 bytes"),
-        (&secret, "http://a:hush@127.0.0.1:1", "cluster.redis_url: must be redis://"),
-        (&secret, "rediss://a:hush@127.0.0.1:1/#insecure", "cluster.redis_ca"),
+        (
+            &secret,
+            "http://a:hush@127.0.0.1:1",
+            "cluster.redis_url: must be redis://",
+        ),
+        (
+            &secret,
+            "rediss://a:hush@127.0.0.1:1/#insecure",
+            "cluster.redis_ca",
+        ),
     ];
     for (wrapper, url, expected) in cases {
-        let settings = ["cluster.transport=redis", &format!("cluster.redis_url={url}"), "cluster.node=a"]
-            .map(str::to_owned);
+        let settings = [
+            "cluster.transport=redis",
+            &format!("cluster.redis_url={url}"),
+            "cluster.node=a",
+        ]
+        .map(str::to_owned);
         let mut node = links.start("a", wrapper, &settings);
         let error = node.next("failed")["error"].as_str().unwrap().to_owned();
-        assert!(error.contains(expected) && !error.contains("hush"), "{error}");
+        assert!(
+            error.contains(expected) && !error.contains("hush"),
+            "{error}"
+        );
     }
 }

@@ -1,7 +1,12 @@
 //! Every input of the fuzzer's corpora holds, in the ordinary tests too: what was written by hand, what the fuzzer kept
 //! because it reached new code, and what once broke something. And some bytes around them, at random.
 #![allow(clippy::disallowed_methods, reason = "tests read the environment")]
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a test that cannot go on ends"
+)]
 
 mod packs;
 
@@ -33,7 +38,10 @@ fn corpora_hold() {
             }
         }
     }
-    assert!(broken.is_empty(), "inputs that break what must hold: {broken:?}");
+    assert!(
+        broken.is_empty(),
+        "inputs that break what must hold: {broken:?}"
+    );
 }
 
 #[test]
@@ -47,9 +55,15 @@ fn corpora_are_there_and_small() {
             inputs.len()
         );
         // What the fuzzer keeps is named by a hash: something must have been thought of as well.
-        let by_hand = inputs.iter().filter(|(name, _)| name.contains('_') || name.len() < 40).count();
+        let by_hand = inputs
+            .iter()
+            .filter(|(name, _)| name.contains('_') || name.len() < 40)
+            .count();
         assert!(by_hand >= 10, "{target} has {by_hand} seeds with a name");
-        assert!(inputs.iter().any(|(_, bytes)| bytes.len() > 16), "{target} has no message");
+        assert!(
+            inputs.iter().any(|(_, bytes)| bytes.len() > 16),
+            "{target} has no message"
+        );
     }
 }
 
@@ -64,21 +78,34 @@ fn corpora_binaries_and_targets_are_the_same() {
         .map(|section| section.split('"').nth(1).unwrap().to_owned())
         .collect();
     let files = std::fs::read_dir(root().join("tests/fuzz/corpus")).unwrap();
-    let files: BTreeSet<String> =
-        files.map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned()).collect();
+    let files: BTreeSet<String> = files
+        .map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned())
+        .collect();
     assert_eq!(targets, binaries);
-    assert_eq!(files, targets.iter().map(|target| format!("{target}.txt")).collect::<BTreeSet<_>>());
+    assert_eq!(
+        files,
+        targets
+            .iter()
+            .map(|target| format!("{target}.txt"))
+            .collect::<BTreeSet<_>>()
+    );
     for target in &targets {
         let binary = root().join(format!("tests/fuzz/fuzz_targets/{target}.rs"));
         let text = std::fs::read_to_string(binary).unwrap();
-        assert!(text.contains(&format!("muster_fuzzing::{target}(")), "{target} runs itself");
+        assert!(
+            text.contains(&format!("muster_fuzzing::{target}(")),
+            "{target} runs itself"
+        );
     }
 }
 
 /// An input of the corpus with a part replaced, or bytes of nobody.
 #[test]
 fn corpora_hold_with_random_changes() {
-    let cases = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(CASES);
+    let cases = std::env::var("PROPTEST_CASES")
+        .ok()
+        .and_then(|cases| cases.parse().ok())
+        .unwrap_or(CASES);
     for (target, run) in TARGETS {
         let inputs: Vec<Vec<u8>> = corpus(target).into_iter().map(|(_, bytes)| bytes).collect();
         let input = (

@@ -4,10 +4,12 @@ use std::path::Path;
 
 /// The name and the bytes of each input.
 pub fn read(pack: &Path) -> Vec<(String, Vec<u8>)> {
-    let text = std::fs::read_to_string(pack).unwrap_or_else(|error| panic!("{}: {error}", pack.display()));
+    let text =
+        std::fs::read_to_string(pack).unwrap_or_else(|error| panic!("{}: {error}", pack.display()));
     let input = |line: &str| {
         let (name, encoded) = line.split_once(' ').unwrap_or((line, ""));
-        let bytes = decode(encoded).unwrap_or_else(|| panic!("{}: {name} has a bad escape", pack.display()));
+        let bytes = decode(encoded)
+            .unwrap_or_else(|| panic!("{}: {name} has a bad escape", pack.display()));
         (name.to_owned(), bytes)
     };
     text.lines().map(input).collect()
@@ -39,7 +41,10 @@ fn corpora_keep_every_byte_when_the_script_packs_and_unpacks_them() {
         std::fs::write(before.join(name), bytes).unwrap();
     }
     let status = std::process::Command::new("bash")
-        .args(["-ec", r#"source "$0"; pack_corpus before pack; unpack_corpus pack after"#])
+        .args([
+            "-ec",
+            r#"source "$0"; pack_corpus before pack; unpack_corpus pack after"#,
+        ])
         .arg(muster_tests::root().join("tests/fuzz/packs.sh"))
         .current_dir(home.path())
         .status()

@@ -1,6 +1,11 @@
 //! Slow and hostile clients: what each can make a node hold is bounded, an innocent client beside them is served, and
 //! memory comes back. Each test prints its figure (`cargo nextest run --workspace --test hostile --success-output immediate`).
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a test that cannot go on ends"
+)]
 #![allow(clippy::print_stdout, reason = "figures are for people")]
 
 use std::time::Duration;
@@ -36,9 +41,16 @@ fn unbounded(limit: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn half_open_handshakes_cost_their_head_and_time_out() {
     const COUNT: u64 = 600;
-    let siege = Siege::lay("half-open handshakes", &["limits.handshake_timeout_ms=2000"]).await;
+    let siege = Siege::lay(
+        "half-open handshakes",
+        &["limits.handshake_timeout_ms=2000"],
+    )
+    .await;
     let each = bytes(limits().http_head_bytes_max) + SOCKET_BYTES;
-    let long = format!("GET / HTTP/1.1\r\nHost: test\r\nX-Long: {}", "x".repeat(20_000));
+    let long = format!(
+        "GET / HTTP/1.1\r\nHost: test\r\nX-Long: {}",
+        "x".repeat(20_000)
+    );
     siege
         .attack(COUNT * each + NODE_BYTES, |siege| {
             let heads = ["", "GET /socket/agent/websocket HTTP/1.1\r\nHo", &long];
@@ -85,7 +97,11 @@ async fn an_announced_length_reserves_no_memory() {
 async fn an_unfinished_message_costs_at_most_twice_its_bytes() {
     let count = sized(16, 40);
     let (most, fragments) = (1 << 20, limits().message_fragments_max);
-    let siege = Siege::lay("messages without an end", &[&format!("limits.message_bytes_max={most}")]).await;
+    let siege = Siege::lay(
+        "messages without an end",
+        &[&format!("limits.message_bytes_max={most}")],
+    )
+    .await;
     let whole = frame(true, TEXT, most, &vec![b'x'; most - 1]);
     let piece = vec![b'x'; most / fragments];
     let mut pieces = frame(false, TEXT, piece.len(), &piece);
@@ -93,13 +109,16 @@ async fn an_unfinished_message_costs_at_most_twice_its_bytes() {
         pieces.extend(frame(false, CONTINUATION, piece.len(), &piece));
     }
     siege
-        .attack(count * (2 * bytes(most) + SOCKET_BYTES) + NODE_BYTES, |siege| {
-            let mut open = siege.sockets(count);
-            for (at, socket) in open.iter_mut().enumerate() {
-                socket.send(if at % 2 == 0 { &whole } else { &pieces });
-            }
-            open
-        })
+        .attack(
+            count * (2 * bytes(most) + SOCKET_BYTES) + NODE_BYTES,
+            |siege| {
+                let mut open = siege.sockets(count);
+                for (at, socket) in open.iter_mut().enumerate() {
+                    socket.send(if at % 2 == 0 { &whole } else { &pieces });
+                }
+                open
+            },
+        )
         .await;
 }
 
@@ -142,8 +161,16 @@ async fn joins_are_bounded_and_invented_topics_leave_nothing() {
     for _ in 0..most + 10 {
         tasks.push(siege.agent.task_for(&provider).await);
     }
-    let metrics_bytes =
-        async || siege.node.operator.send_with(Method::GET, "/metrics", &[], None).await.unwrap().1.len();
+    let metrics_bytes = async || {
+        siege
+            .node
+            .operator
+            .send_with(Method::GET, "/metrics", &[], None)
+            .await
+            .unwrap()
+            .1
+            .len()
+    };
     let before = metrics_bytes().await;
     // A join is an actor and its mailbox; a stream is one for all who read it.
     let joins = SOCKETS * bytes(most) * 32 * KIB + bytes(most) * 64 * KIB;
@@ -158,10 +185,19 @@ async fn joins_are_bounded_and_invented_topics_leave_nothing() {
                     let answer = socket.join(&format!("task_stream:{task}"), "{}");
                     refused += usize::from(answer[4]["status"] == "error");
                 }
-                assert_eq!(refused, tasks.len() - most, "so many joins of one socket, and no more");
+                assert_eq!(
+                    refused,
+                    tasks.len() - most,
+                    "so many joins of one socket, and no more"
+                );
                 for n in 0..invented {
                     let kinds = ["task_stream", "agent", "room", "hirer"];
-                    let topic = format!("{}:{}-{number}-{n}-{}", kinds[n % 4], run.get(), "t".repeat(180));
+                    let topic = format!(
+                        "{}:{}-{number}-{n}-{}",
+                        kinds[n % 4],
+                        run.get(),
+                        "t".repeat(180)
+                    );
                     socket.send(&text(&format!(r#"["x","x","{topic}","phx_join",{{}}]"#)));
                     if n % 100 == 99 {
                         for _ in 0..100 {
@@ -174,7 +210,10 @@ async fn joins_are_bounded_and_invented_topics_leave_nothing() {
         })
         .await;
     let grown = metrics_bytes().await - before;
-    assert!(bytes(grown) < 4 * KIB, "metrics grew by {grown} bytes: topics became labels");
+    assert!(
+        bytes(grown) < 4 * KIB,
+        "metrics grew by {grown} bytes: topics became labels"
+    );
 }
 
 /// Who asks and does not read is owed a bounded number of bytes, and then is not read either.
@@ -182,7 +221,10 @@ async fn joins_are_bounded_and_invented_topics_leave_nothing() {
 async fn a_socket_that_reads_no_replies_is_no_longer_read() {
     let count = sized(2, 8);
     let siege = Siege::lay("askers that do not read", &[]).await;
-    let beat = text(&format!(r#"[null,"{}","phoenix","heartbeat",{{}}]"#, "r".repeat(200)));
+    let beat = text(&format!(
+        r#"[null,"{}","phoenix","heartbeat",{{}}]"#,
+        "r".repeat(200)
+    ));
     let burst = beat.repeat(200);
     // What waits for the peer, and what came of it behind that; replies of one reading may overlap the bound.
     let owed = limits().outbound_queue_bytes_max + OUTBOUND_RESERVE_BYTES;
@@ -207,8 +249,11 @@ async fn a_socket_that_reads_no_replies_is_no_longer_read() {
 async fn a_reader_that_does_not_read_costs_only_its_lag() {
     let count = sized(12, 24);
     const CHUNKS: usize = 120;
-    let siege =
-        Siege::lay("readers that do not read", &["stream.ack=memory", &unbounded("chunks_per_stream")]).await;
+    let siege = Siege::lay(
+        "readers that do not read",
+        &["stream.ack=memory", &unbounded("chunks_per_stream")],
+    )
+    .await;
     let provider = siege.node.agent("provider").await;
     let task = siege.agent.task_for(&provider).await;
     let content = "x".repeat(60_000);
@@ -216,7 +261,11 @@ async fn a_reader_that_does_not_read_costs_only_its_lag() {
         for _ in 0..count {
             let path = format!("/api/v1/tasks/{task}/chunk");
             let body = json!({ "content": content });
-            provider.client.send(Method::POST, &path, Some(&body)).await.unwrap();
+            provider
+                .client
+                .send(Method::POST, &path, Some(&body))
+                .await
+                .unwrap();
         }
     };
     // More than kernels hold for a connection, and than memory keeps of a stream.
@@ -225,11 +274,28 @@ async fn a_reader_that_does_not_read_costs_only_its_lag() {
     let read = async |first: usize| {
         // Ten answers of 240 KB each.
         for after in (0..CHUNKS).step_by(12) {
-            let path = format!("/api/v1/tasks/{task}/stream?after={}", (first + after) % CHUNKS);
-            siege.agent.client.send_with(Method::GET, &path, &[], None).await.unwrap();
+            let path = format!(
+                "/api/v1/tasks/{task}/stream?after={}",
+                (first + after) % CHUNKS
+            );
+            siege
+                .agent
+                .client
+                .send_with(Method::GET, &path, &[], None)
+                .await
+                .unwrap();
         }
     };
-    tokio::join!(read(0), read(15), read(30), read(45), read(60), read(75), read(90), read(105));
+    tokio::join!(
+        read(0),
+        read(15),
+        read(30),
+        read(45),
+        read(60),
+        read(75),
+        read(90),
+        read(105)
+    );
     let limits = limits();
     // A write may overlap the bound by as much as is read at a time, while as much comes from the store, as it was stored
     // and as it is sent; the stream keeps its own part once.
@@ -244,8 +310,12 @@ async fn a_reader_that_does_not_read_costs_only_its_lag() {
                 let joined = socket.join(&topic, r#"{"after_seq":0}"#);
                 assert_eq!(joined[4]["status"], "ok", "{joined}");
             }
-            let delivered = siege.settled_above("muster_chunks_delivered_total", before + count) - before;
-            assert!(delivered < count * bytes(CHUNKS), "{delivered}: all are behind");
+            let delivered =
+                siege.settled_above("muster_chunks_delivered_total", before + count) - before;
+            assert!(
+                delivered < count * bytes(CHUNKS),
+                "{delivered}: all are behind"
+            );
             open
         })
         .await;
@@ -257,7 +327,10 @@ async fn a_flood_of_pushes_holds_only_what_may_be_in_flight() {
     const COUNT: u64 = 4;
     let siege = Siege::lay("floods of pushes", &[]).await;
     let topic = format!("agent:{}", siege.agent.id);
-    let push = format!(r#"["1","n","{topic}","nonsense",{{"x":"{}"}}]"#, "x".repeat(2_000));
+    let push = format!(
+        r#"["1","n","{topic}","nonsense",{{"x":"{}"}}]"#,
+        "x".repeat(2_000)
+    );
     let burst = text(&push).repeat(100);
     // Of 200 KB each: more than a socket is allowed to hold.
     let rounds = usize::try_from(sized(40, 200)).unwrap();
@@ -285,7 +358,10 @@ async fn a_flood_of_pushes_holds_only_what_may_be_in_flight() {
                     })
                 })
                 .collect();
-            pouring.into_iter().map(|thread| thread.join().unwrap()).collect::<Vec<_>>()
+            pouring
+                .into_iter()
+                .map(|thread| thread.join().unwrap())
+                .collect::<Vec<_>>()
         })
         .await;
 }
@@ -320,15 +396,26 @@ struct Sessions {
 
 impl Sessions {
     fn open(siege: &Siege, count: u64) -> Self {
-        let path = format!("/socket/agent/longpoll?vsn=2.0.0&api_key={}", siege.agent.key);
+        let path = format!(
+            "/socket/agent/longpoll?vsn=2.0.0&api_key={}",
+            siege.agent.key
+        );
         let open = |_| {
             let mut connection = Raw::connect(&siege.node.address);
             connection.send(format!("GET {path} HTTP/1.1\r\nHost: test\r\n\r\n").as_bytes());
             let answer = connection.read_until("\"}");
-            let token = answer.split("\"token\":\"").nth(1).and_then(|rest| rest.split('"').next());
-            (connection, format!("{path}&token={}", token.expect("a token")))
+            let token = answer
+                .split("\"token\":\"")
+                .nth(1)
+                .and_then(|rest| rest.split('"').next());
+            (
+                connection,
+                format!("{path}&token={}", token.expect("a token")),
+            )
         };
-        Self { sessions: (0..count).map(open).collect() }
+        Self {
+            sessions: (0..count).map(open).collect(),
+        }
     }
 }
 
@@ -360,17 +447,20 @@ async fn polling_sessions_cost_little_and_bodies_posted_to_one_wait_unread() {
     const BODY_BYTES: usize = 60_000;
     let siege = Siege::lay("polling sessions", &[]).await;
     siege
-        .attack((SESSIONS + BODIES) * SOCKET_BYTES + 4 * bytes(BODY_BYTES) + NODE_BYTES, |siege| {
-            let open = Sessions::open(siege, SESSIONS);
-            let head = post_head(&open.sessions[0].1, BODY_BYTES);
-            let mut bodies = siege.connections(BODIES);
-            for connection in &mut bodies {
-                connection.send(head.as_bytes());
-                connection.send(&vec![b' '; BODY_BYTES - 1]);
-            }
-            assert_eq!(siege.metric("muster_longpoll_sessions"), SESSIONS);
-            (bodies, open)
-        })
+        .attack(
+            (SESSIONS + BODIES) * SOCKET_BYTES + 4 * bytes(BODY_BYTES) + NODE_BYTES,
+            |siege| {
+                let open = Sessions::open(siege, SESSIONS);
+                let head = post_head(&open.sessions[0].1, BODY_BYTES);
+                let mut bodies = siege.connections(BODIES);
+                for connection in &mut bodies {
+                    connection.send(head.as_bytes());
+                    connection.send(&vec![b' '; BODY_BYTES - 1]);
+                }
+                assert_eq!(siege.metric("muster_longpoll_sessions"), SESSIONS);
+                (bodies, open)
+            },
+        )
         .await;
     until(&siege.node, "muster_longpoll_sessions", 0).await;
 }
@@ -378,7 +468,11 @@ async fn polling_sessions_cost_little_and_bodies_posted_to_one_wait_unread() {
 #[tokio::test(flavor = "multi_thread")]
 async fn polling_sessions_that_are_left_end_and_leave_nothing() {
     const SESSIONS: u64 = 100;
-    let siege = Siege::lay("polling sessions that are left", &["limits.longpoll_window_ms=200"]).await;
+    let siege = Siege::lay(
+        "polling sessions that are left",
+        &["limits.longpoll_window_ms=200"],
+    )
+    .await;
     // The connections close, and no message ends their sessions.
     siege
         .attack(SESSIONS * SOCKET_BYTES + NODE_BYTES, |siege| {
@@ -392,9 +486,14 @@ async fn polling_sessions_that_are_left_end_and_leave_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn http_clients_that_read_no_answers_are_cut_off() {
     let count = sized(1, 6);
-    let siege = Siege::lay("answers that nobody reads", &["limits.reader_stall_timeout_ms=1000"]).await;
-    let ask = b"POST /socket/agent/longpoll?token=x HTTP/1.1\r\nHost: test\r\nContent-Length: 0\r\n\r\n"
-        .repeat(2_000);
+    let siege = Siege::lay(
+        "answers that nobody reads",
+        &["limits.reader_stall_timeout_ms=1000"],
+    )
+    .await;
+    let ask =
+        b"POST /socket/agent/longpoll?token=x HTTP/1.1\r\nHost: test\r\nContent-Length: 0\r\n\r\n"
+            .repeat(2_000);
     siege
         .attack(count * 2 * SOCKET_BYTES + NODE_BYTES, |siege| {
             let mut deaf = siege.deaf_connections(count);
@@ -420,7 +519,10 @@ async fn only_a_few_large_bodies_are_read_at_once() {
     let most = 1 << 20;
     // One tenant has half of them.
     let setting = format!("limits.http_large_bodies_max={}", 2 * READ_AT_ONCE);
-    let settings = [setting.as_str(), &format!("limits.http_body_bytes_max={most}")];
+    let settings = [
+        setting.as_str(),
+        &format!("limits.http_body_bytes_max={most}"),
+    ];
     let siege = Siege::lay("bodies without an end", &settings).await;
     let request = format!(
         "POST /api/v1/tasks HTTP/1.1\r\nHost: test\r\nX-Api-Key: {}\r\nContent-Type: application/json\r\n\
@@ -429,14 +531,17 @@ async fn only_a_few_large_bodies_are_read_at_once() {
     );
     let body = vec![b' '; most - 1];
     siege
-        .attack(READ_AT_ONCE * 2 * bytes(most) + COUNT * SOCKET_BYTES + NODE_BYTES, |siege| {
-            let mut open = siege.connections(COUNT);
-            for connection in &mut open {
-                connection.send(request.as_bytes());
-                connection.pour(&body, 1, CLOGGED);
-            }
-            open
-        })
+        .attack(
+            READ_AT_ONCE * 2 * bytes(most) + COUNT * SOCKET_BYTES + NODE_BYTES,
+            |siege| {
+                let mut open = siege.connections(COUNT);
+                for connection in &mut open {
+                    connection.send(request.as_bytes());
+                    connection.pour(&body, 1, CLOGGED);
+                }
+                open
+            },
+        )
         .await;
 }
 
@@ -471,6 +576,10 @@ async fn all_clients_rejoin_after_a_restart_within_bounded_memory() {
         held / KIB
     );
     assert!(grown <= bound, "grew by {grown}, bound {bound}");
-    assert_eq!(metric(&siege.node, "muster_joins").await, CLIENTS, "all are back");
+    assert_eq!(
+        metric(&siege.node, "muster_joins").await,
+        CLIENTS,
+        "all are back"
+    );
     drop(back);
 }

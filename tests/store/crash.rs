@@ -1,6 +1,14 @@
 //! `kill -9` in the middle of up to 2,000 chunks a second: fifty times over in `scripts/chaos full-size`.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
-#![allow(clippy::disallowed_methods, reason = "tests measure real time and read the environment")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a test that cannot go on ends"
+)]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "tests measure real time and read the environment"
+)]
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -65,8 +73,9 @@ async fn survive_kills(rounds: u64, settings: &[&str]) -> u64 {
         for _ in 0..STREAMS_PER_PRODUCER {
             tasks.push(client.task_for(&provider).await);
         }
-        let books: Books =
-            Arc::new(parking_lot::Mutex::new((0..tasks.len()).map(|_| Book::default()).collect()));
+        let books: Books = Arc::new(parking_lot::Mutex::new(
+            (0..tasks.len()).map(|_| Book::default()).collect(),
+        ));
         producers.push((provider, Arc::new(tasks), books));
     }
     let acknowledged = Arc::new(AtomicU64::new(0));
@@ -75,8 +84,13 @@ async fn survive_kills(rounds: u64, settings: &[&str]) -> u64 {
         let stop = Arc::new(AtomicBool::new(false));
         let mut running = Vec::new();
         for (provider, tasks, books) in &producers {
-            let produce =
-                produce(provider.clone(), tasks.clone(), books.clone(), stop.clone(), acknowledged.clone());
+            let produce = produce(
+                provider.clone(),
+                tasks.clone(),
+                books.clone(),
+                stop.clone(),
+                acknowledged.clone(),
+            );
             running.push(tokio::spawn(produce));
         }
         let (begun, before) = (Instant::now(), acknowledged.load(Ordering::Relaxed));
@@ -155,8 +169,7 @@ fn emit(
     number: u64,
     acknowledged: &Arc<AtomicU64>,
 ) -> tokio::task::JoinHandle<()> {
-    let chunk =
-        json!({ "task_id": task, "content": number.to_string(), "idempotency_key": format!("n{number}") });
+    let chunk = json!({ "task_id": task, "content": number.to_string(), "idempotency_key": format!("n{number}") });
     // Queued here, in order; only the answer is waited for elsewhere.
     let answer = channel.push("task.stream_chunk", &chunk);
     let (books, acknowledged) = (books.clone(), acknowledged.clone());
@@ -188,7 +201,10 @@ async fn check(provider: &Agent, tasks: &[String], books: &Books, checked: &mut 
         let last = after + chunks.len() as u64;
         let book = &books.lock()[index];
         for (number, seq) in book.acknowledged.iter().filter(|(_, seq)| **seq > after) {
-            assert!(*seq <= last, "acknowledged chunk {number} (seq {seq}) is lost; the log ends at {last}");
+            assert!(
+                *seq <= last,
+                "acknowledged chunk {number} (seq {seq}) is lost; the log ends at {last}"
+            );
             assert_eq!(by_seq.get(seq), Some(number), "seq {seq} is another chunk");
         }
         checked[index] = last;

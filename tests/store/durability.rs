@@ -1,5 +1,10 @@
 //! The acknowledgement follows the fsync: `kill -9` would not show it, a power cut would.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a test that cannot go on ends"
+)]
 
 use http::Method;
 use muster_tests::Node;
@@ -11,16 +16,33 @@ async fn the_answer_is_written_after_the_log_is_synced() {
     let folder = tempfile::tempdir().unwrap();
     let trace = folder.path().join("trace");
     let calls = "trace=fsync,fdatasync,read,recvfrom,write,writev,sendto,sendmsg";
-    let wrapper = ["strace", "-f", "-y", "-s", "4096", "-e", calls, "-o", trace.to_str().unwrap()];
+    let wrapper = [
+        "strace",
+        "-f",
+        "-y",
+        "-s",
+        "4096",
+        "-e",
+        calls,
+        "-o",
+        trace.to_str().unwrap(),
+    ];
     let mut node = Node::start_under(&wrapper, &folder.path().join("data"), &[]).await;
     let (client, provider) = (node.agent("client").await, node.agent("provider").await);
     let task = client.task_for(&provider).await;
     let chunk = json!({ "content": "the marked chunk" });
     let path = format!("/api/v1/tasks/{task}/chunk");
-    provider.client.send(Method::POST, &path, Some(&chunk)).await.unwrap();
+    provider
+        .client
+        .send(Method::POST, &path, Some(&chunk))
+        .await
+        .unwrap();
     let pid = node.pid();
     // The tracer ends when the traced process does.
-    std::process::Command::new("pkill").args(["-TERM", "-P", &pid.to_string()]).status().unwrap();
+    std::process::Command::new("pkill")
+        .args(["-TERM", "-P", &pid.to_string()])
+        .status()
+        .unwrap();
     node.wait();
 
     let trace = std::fs::read_to_string(&trace).unwrap();
@@ -29,8 +51,9 @@ async fn the_answer_is_written_after_the_log_is_synced() {
         let at = lines[from..].iter().position(|line| found(line));
         from + at.unwrap_or_else(|| panic!("{what} is not in the trace:\n{trace}"))
     };
-    let arrived =
-        position(0, "the request", &|line| line.contains("the marked chunk") && !line.contains("write"));
+    let arrived = position(0, "the request", &|line| {
+        line.contains("the marked chunk") && !line.contains("write")
+    });
     let begun = position(arrived, "the sync of the log", &|line| {
         (line.contains("fsync(") || line.contains("fdatasync(")) && line.contains("muster.db-wal")
     });
@@ -43,5 +66,8 @@ async fn the_answer_is_written_after_the_log_is_synced() {
         begun
     };
     let answered = position(arrived, "the answer", &|line| line.contains("202 Accepted"));
-    assert!(synced < answered, "answered in line {answered}, synced in line {synced}:\n{trace}");
+    assert!(
+        synced < answered,
+        "answered in line {answered}, synced in line {synced}:\n{trace}"
+    );
 }

@@ -1,5 +1,10 @@
 //! The house rules that no compiler checks: sizes, layers, leftovers, and documents that follow the code.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a test that cannot go on ends"
+)]
 #![allow(clippy::disallowed_methods, reason = "tests read the environment")]
 
 mod circles;
@@ -31,8 +36,21 @@ fn files(folders: &[&str], endings: &[&str]) -> Vec<(String, String)> {
         if path.is_dir() {
             let name = path.file_name().unwrap().to_string_lossy().into_owned();
             // The fuzzer's corpora are anything at all.
-            if !["node_modules", "target", ".git", "corpus", "artifacts", "dist"].contains(&name.as_str()) {
-                pending.extend(std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+            if ![
+                "node_modules",
+                "target",
+                ".git",
+                "corpus",
+                "artifacts",
+                "dist",
+            ]
+            .contains(&name.as_str())
+            {
+                pending.extend(
+                    std::fs::read_dir(&path)
+                        .unwrap()
+                        .map(|entry| entry.unwrap().path()),
+                );
             }
             continue;
         }
@@ -57,8 +75,15 @@ fn none(what: &str, problems: &[String]) {
 /// A file without the tests at its end.
 fn without_tests(text: &str) -> &str {
     // `mod tests;` may stand anywhere, and is followed by source.
-    let starts = ["#[cfg(test)]\nmod tests {", "#[cfg(test)]\npub(crate) mod tests {"];
-    &text[..starts.iter().filter_map(|start| text.find(start)).min().unwrap_or(text.len())]
+    let starts = [
+        "#[cfg(test)]\nmod tests {",
+        "#[cfg(test)]\npub(crate) mod tests {",
+    ];
+    &text[..starts
+        .iter()
+        .filter_map(|start| text.find(start))
+        .min()
+        .unwrap_or(text.len())]
 }
 
 #[test]
@@ -80,10 +105,17 @@ fn files_are_of_readable_size_and_say_what_they_are() {
 /// One file reads the clocks; everywhere else time is an argument, which a test can choose.
 #[test]
 fn time_is_an_argument() {
-    let clocks = ["SystemTime::now", "Instant::now", "Timestamp::now", "Zoned::now"];
+    let clocks = [
+        "SystemTime::now",
+        "Instant::now",
+        "Timestamp::now",
+        "Zoned::now",
+    ];
     let mut problems = Vec::new();
     for (path, text) in sources() {
-        let reads = clocks.iter().any(|clock| without_tests(&text).contains(clock));
+        let reads = clocks
+            .iter()
+            .any(|clock| without_tests(&text).contains(clock));
         // Tests measure how long something takes.
         if reads && path != "node/platform/src/system_clock.rs" && !path.ends_with("/tests.rs") {
             problems.push(format!("{path} reads a clock"));
@@ -109,11 +141,16 @@ fn nothing_is_left_over() {
     .collect();
     let mut problems = Vec::new();
     for (path, text) in files(
-        &["protocol", "actors", "node", "sdk", "examples", "tests", "scripts", "deploy", ".ci"],
+        &[
+            "protocol", "actors", "node", "sdk", "examples", "tests", "scripts", "deploy", ".ci",
+        ],
         &[".rs", ".mjs", ".sql", ".toml", "test", "run", "fuzz"],
     ) {
         for (number, line) in text.lines().enumerate() {
-            if leftovers.iter().any(|leftover| line.contains(leftover.as_str())) {
+            if leftovers
+                .iter()
+                .any(|leftover| line.contains(leftover.as_str()))
+            {
                 problems.push(format!("{path}:{}: {}", number + 1, line.trim()));
             }
         }
@@ -129,14 +166,24 @@ fn cargo_tree(arguments: &[&str]) -> BTreeSet<String> {
         .current_dir(root())
         .output()
         .unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let text = String::from_utf8(output.stdout).unwrap();
-    text.lines().map(|line| line.trim_end_matches("(*)").trim().to_owned()).collect()
+    text.lines()
+        .map(|line| line.trim_end_matches("(*)").trim().to_owned())
+        .collect()
 }
 
 fn dependencies(package: &str) -> BTreeSet<String> {
     let crates = cargo_tree(&["--package", package, "--edges", "normal"]);
-    crates.iter().filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect()
+    crates
+        .iter()
+        .filter_map(|line| line.split_whitespace().next())
+        .map(str::to_owned)
+        .collect()
 }
 
 #[test]
@@ -144,15 +191,56 @@ fn layers_know_only_what_is_below_them() {
     let below = [
         (
             "muster-protocol",
-            vec!["tokio", "ractor", "hyper", "axum", "rusqlite", "redis", "tokio-postgres", "muster-actors"],
+            vec![
+                "tokio",
+                "ractor",
+                "hyper",
+                "axum",
+                "rusqlite",
+                "redis",
+                "tokio-postgres",
+                "muster-actors",
+            ],
         ),
         (
             "muster-actors",
-            vec!["hyper", "axum", "rusqlite", "redis", "tokio-postgres", "fastwebsockets", "rmcp", "muster"],
+            vec![
+                "hyper",
+                "axum",
+                "rusqlite",
+                "redis",
+                "tokio-postgres",
+                "fastwebsockets",
+                "rmcp",
+                "muster",
+            ],
         ),
-        ("muster-store", vec!["hyper", "axum", "redis", "fastwebsockets", "rmcp", "muster-cluster"]),
-        ("muster-cluster", vec!["hyper", "axum", "rusqlite", "tokio-postgres", "rmcp", "muster-store"]),
-        ("muster-http", vec!["rmcp", "muster-store", "muster-cluster"]),
+        (
+            "muster-store",
+            vec![
+                "hyper",
+                "axum",
+                "redis",
+                "fastwebsockets",
+                "rmcp",
+                "muster-cluster",
+            ],
+        ),
+        (
+            "muster-cluster",
+            vec![
+                "hyper",
+                "axum",
+                "rusqlite",
+                "tokio-postgres",
+                "rmcp",
+                "muster-store",
+            ],
+        ),
+        (
+            "muster-http",
+            vec!["rmcp", "muster-store", "muster-cluster"],
+        ),
     ];
     let mut problems = Vec::new();
     for (package, forbidden) in below {
@@ -174,7 +262,10 @@ fn tests_add_no_feature_to_what_the_node_is_built_from() {
     let with_tests = tree(&["--workspace"]);
     let node = tree(&["--package", "muster", "--edges", "no-dev"]);
     let changed: Vec<String> = node.difference(&with_tests).cloned().collect();
-    none("crates that have more features in tests; add those to node/Cargo.toml", &changed);
+    none(
+        "crates that have more features in tests; add those to node/Cargo.toml",
+        &changed,
+    );
 }
 
 /// Replacing one of these libraries must not touch the rest of the node.
@@ -183,13 +274,24 @@ fn protocol_libraries_stay_in_their_folders() {
     let homes: [(&str, &[&str]); 3] = [
         ("rmcp::", &["mcp/"]),
         ("fastwebsockets::", &["http/"]),
-        ("hyper::", &["http/", "outbound/", "server/", "hosted/", "rest/realtime/mod.rs"]),
+        (
+            "hyper::",
+            &[
+                "http/",
+                "outbound/",
+                "server/",
+                "hosted/",
+                "rest/realtime/mod.rs",
+            ],
+        ),
     ];
     let mut problems = Vec::new();
     for (path, text) in files(&["node/src"], &[".rs"]) {
         for (library, folders) in homes {
             if text.contains(library)
-                && !folders.iter().any(|folder| path.starts_with(&format!("node/src/{folder}")))
+                && !folders
+                    .iter()
+                    .any(|folder| path.starts_with(&format!("node/src/{folder}")))
             {
                 problems.push(format!("{path} uses {library}"));
             }
@@ -213,14 +315,19 @@ fn metrics_are_named_in_one_file_per_crate() {
 
 #[test]
 fn the_project_stands_alone() {
-    let foreign: Vec<String> = [("/wor", "k/"), ("/ro", "ot/"), (".libr", "ary"), ("../sha", "red")]
-        .iter()
-        .map(|(a, b)| format!("{a}{b}"))
-        .collect();
+    let foreign: Vec<String> = [
+        ("/wor", "k/"),
+        ("/ro", "ot/"),
+        (".libr", "ary"),
+        ("../sha", "red"),
+    ]
+    .iter()
+    .map(|(a, b)| format!("{a}{b}"))
+    .collect();
     let mut problems = Vec::new();
     let endings = [
-        ".rs", ".mjs", ".md", ".toml", ".sql", ".json", ".yaml", ".yml", "test", "run", "bench", "chaos",
-        "fuzz",
+        ".rs", ".mjs", ".md", ".toml", ".sql", ".json", ".yaml", ".yml", "test", "run", "bench",
+        "chaos", "fuzz",
     ];
     for (path, text) in files(&["."], &endings) {
         if path.ends_with("package-lock.json") {
@@ -247,22 +354,33 @@ fn blocks_of_code_are_closed_and_links_lead_somewhere() {
             let Some(after) = line.strip_prefix("```") else {
                 // Text that begins a paragraph or heading inside of a block is one that was meant to stand behind it.
                 if let (Some(at), true) = (opened, line.starts_with("## ")) {
-                    problems.push(format!("{path}:{}: a heading inside the block of line {at}", number + 1));
+                    problems.push(format!(
+                        "{path}:{}: a heading inside the block of line {at}",
+                        number + 1
+                    ));
                 }
                 continue;
             };
             match opened {
                 None => opened = Some(number + 1),
                 Some(_) if after.trim().is_empty() => opened = None,
-                Some(at) => problems.push(format!("{path}:{}: the block of line {at} is open", number + 1)),
+                Some(at) => problems.push(format!(
+                    "{path}:{}: the block of line {at} is open",
+                    number + 1
+                )),
             }
         }
         problems.extend(opened.map(|at| format!("{path}:{at}: the block is not closed")));
         let folder = root.join(&path).parent().unwrap().to_owned();
-        for link in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
+        for link in text
+            .split("](")
+            .skip(1)
+            .filter_map(|rest| rest.split(')').next())
+        {
             let target = link.split('#').next().unwrap();
-            let is_file =
-                !target.is_empty() && !target.contains(':') && !target.contains(char::is_whitespace);
+            let is_file = !target.is_empty()
+                && !target.contains(':')
+                && !target.contains(char::is_whitespace);
             if is_file && !folder.join(target).exists() {
                 problems.push(format!("{path}: {link} leads nowhere"));
             }
@@ -285,18 +403,26 @@ fn every_type_has_a_schema_name_of_its_own() {
             let declared = after
                 .clone()
                 .position(|line| line.starts_with("pub struct ") || line.starts_with("pub enum "));
-            let declared = declared.unwrap_or_else(|| panic!("{path}:{}: derives of nothing", at + 1));
-            let given = after.clone().take(declared).find_map(|line| line.strip_prefix("#[schema(as = "));
-            let name = given.and_then(|rest| rest.split([')', ',']).next()).unwrap_or_else(|| {
-                let declared = lines[at + declared].split(' ').nth(2).unwrap();
-                declared.split(['<', '(', ';']).next().unwrap()
-            });
+            let declared =
+                declared.unwrap_or_else(|| panic!("{path}:{}: derives of nothing", at + 1));
+            let given = after
+                .clone()
+                .take(declared)
+                .find_map(|line| line.strip_prefix("#[schema(as = "));
+            let name = given
+                .and_then(|rest| rest.split([')', ',']).next())
+                .unwrap_or_else(|| {
+                    let declared = lines[at + declared].split(' ').nth(2).unwrap();
+                    declared.split(['<', '(', ';']).next().unwrap()
+                });
             names.entry(name.to_owned()).or_default().push(path.clone());
         }
     }
     assert!(names.len() > 100, "{}", names.len());
     let twice = names.iter().filter(|(_, paths)| paths.len() > 1);
-    let problems: Vec<String> = twice.map(|(name, paths)| format!("{name}: {}", paths.join(", "))).collect();
+    let problems: Vec<String> = twice
+        .map(|(name, paths)| format!("{name}: {}", paths.join(", ")))
+        .collect();
     none("types of one name in the OpenAPI document", &problems);
 }
 

@@ -29,7 +29,11 @@ impl Admin {
         let rows = self.survey(request).await?.rows.into_iter();
         Ok(rows
             .filter_map(|(_, row)| {
-                if let LiveRow::Pool(pool) = row { Some((normalized(&pool.capability), pool)) } else { None }
+                if let LiveRow::Pool(pool) = row {
+                    Some((normalized(&pool.capability), pool))
+                } else {
+                    None
+                }
             })
             .collect())
     }
@@ -38,18 +42,38 @@ impl Admin {
     pub async fn last_hour(&self, user: Option<UserId>) -> StoreResult<Vec<Figures>> {
         let _lock = self.lock_queries(user).await;
         let agents = match user {
-            Some(user) => {
-                self.core.store.owned_ids(user).await?.into_iter().map(AgentId::from_bytes).collect()
-            }
+            Some(user) => self
+                .core
+                .store
+                .owned_ids(user)
+                .await?
+                .into_iter()
+                .map(AgentId::from_bytes)
+                .collect(),
             None => vec![everybody()],
         };
         let interval = Interval::Minute;
-        let from = interval.floor(self.core.environment.now()).plus_ms((1 - MINUTES) * interval.ms());
+        let from = interval
+            .floor(self.core.environment.now())
+            .plus_ms((1 - MINUTES) * interval.ms());
         let counted = BTreeMap::from_iter(
-            self.core.analytics.store().figures_by_interval(Query { agents, interval, from }).await?,
+            self.core
+                .analytics
+                .store()
+                .figures_by_interval(Query {
+                    agents,
+                    interval,
+                    from,
+                })
+                .await?,
         );
         Ok((0..MINUTES)
-            .map(|minute| counted.get(&from.plus_ms(minute * interval.ms())).copied().unwrap_or_default())
+            .map(|minute| {
+                counted
+                    .get(&from.plus_ms(minute * interval.ms()))
+                    .copied()
+                    .unwrap_or_default()
+            })
             .collect())
     }
 

@@ -45,23 +45,45 @@ impl Admin {
     }
 
     async fn check_queues(&self) -> StoreResult<()> {
-        let loads = self.core.store.troubled_queues(self.stuck_before(), SUBJECTS_MAX).await?;
-        let pools = if loads.is_empty() { BTreeMap::new() } else { self.pools(None).await? };
+        let loads = self
+            .core
+            .store
+            .troubled_queues(self.stuck_before(), SUBJECTS_MAX)
+            .await?;
+        let pools = if loads.is_empty() {
+            BTreeMap::new()
+        } else {
+            self.pools(None).await?
+        };
         let (alerts, now_ms) = (&self.core.alerts, self.core.environment.monotonic_ms());
+        let unserved = loads
+            .iter()
+            .filter(|row| row.has_no_worker(&pools))
+            .map(|row| row.queue.clone())
+            .collect();
         let unserved =
-            loads.iter().filter(|row| row.has_no_worker(&pools)).map(|row| row.queue.clone()).collect();
-        let unserved = self.watch.lock().without_worker.update(unserved, now_ms, alerts.no_worker_ms());
-        let unserved: HashMap<_, _> =
-            unserved.into_iter().map(|queue| (Subject::Queue(queue), Severity::Error)).collect();
+            self.watch
+                .lock()
+                .without_worker
+                .update(unserved, now_ms, alerts.no_worker_ms());
+        let unserved: HashMap<_, _> = unserved
+            .into_iter()
+            .map(|queue| (Subject::Queue(queue), Severity::Error))
+            .collect();
         let stuck = loads.into_iter().filter(|row| row.stuck > 0);
-        let stuck: HashMap<_, _> = stuck.map(|row| (Subject::Queue(row.queue), Severity::Warning)).collect();
+        let stuck: HashMap<_, _> = stuck
+            .map(|row| (Subject::Queue(row.queue), Severity::Warning))
+            .collect();
         alerts.replace(Kind::NoWorker, &unserved);
         alerts.replace(Kind::StuckTasks, &stuck);
         Ok(())
     }
 
     async fn check_quotas(&self) -> StoreResult<()> {
-        let page = PageRequest { limit: SUBJECTS_MAX, after: None };
+        let page = PageRequest {
+            limit: SUBJECTS_MAX,
+            after: None,
+        };
         let query = AdminQuery {
             now: self.core.environment.now(),
             filter: Filter::all(None),
@@ -71,9 +93,19 @@ impl Admin {
         };
         let mut holding = HashMap::new();
         // The owners with the most bytes come first.
-        for row in self.core.store.admin_list(StoredList::Storage, query).await?.items {
-            let StoredRow::Storage(owner) = row else { continue };
-            let Some(quota) = self.core.quotas.of(owner.user_id) else { continue };
+        for row in self
+            .core
+            .store
+            .admin_list(StoredList::Storage, query)
+            .await?
+            .items
+        {
+            let StoredRow::Storage(owner) = row else {
+                continue;
+            };
+            let Some(quota) = self.core.quotas.of(owner.user_id) else {
+                continue;
+            };
             let subject = Subject::Owner(owner.user_id);
             let is_active = self.core.alerts.is_active(subject.clone(), Kind::Quota);
             if let Some(severity) = alerts::quota(owner.stored_bytes, quota.value, is_active) {
@@ -86,10 +118,17 @@ impl Admin {
 
     /// The whole cluster's load, by normalized capability. Those with open tasks come first, then those of active
     /// agents, and then the `earlier` ones, so that a gauge falls to zero rather than vanishes.
-    pub async fn capability_loads(&self, earlier: Vec<String>) -> StoreResult<BTreeMap<String, Load>> {
+    pub async fn capability_loads(
+        &self,
+        earlier: Vec<String>,
+    ) -> StoreResult<BTreeMap<String, Load>> {
         let most = self.core.limits.metric_capabilities_max;
         let mut loads = self.core.store.capability_loads(most).await?;
-        loads.extend(earlier.into_iter().map(|capability| (capability, Load::default())));
+        loads.extend(
+            earlier
+                .into_iter()
+                .map(|capability| (capability, Load::default())),
+        );
         Ok(by_capability(loads, most))
     }
 
@@ -97,6 +136,9 @@ impl Admin {
     #[must_use]
     pub fn local_workers(&self) -> HashMap<String, usize> {
         let pools = self.core.queues.stats.pools(|_| true);
-        pools.into_iter().map(|(capability, pool)| (capability, pool.workers)).collect()
+        pools
+            .into_iter()
+            .map(|(capability, pool)| (capability, pool.workers))
+            .collect()
     }
 }

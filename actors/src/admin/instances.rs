@@ -13,15 +13,32 @@ const TIMERS_SHOWN: usize = 100;
 impl Admin {
     /// Another user's instance is not found.
     pub async fn instance_row(&self, key: &Key, user: Option<UserId>) -> StoreResult<InstanceRow> {
-        self.core.store.instance_row(key.clone(), user).await?.ok_or(StoreError::NotFound)
+        self.core
+            .store
+            .instance_row(key.clone(), user)
+            .await?
+            .ok_or(StoreError::NotFound)
     }
 
     pub async fn instance(&self, key: &Key, user: Option<UserId>) -> StoreResult<InstanceView> {
         let _lock = self.lock_queries(user).await;
         let row = self.instance_row(key, user).await?;
-        let state = self.core.store.instance_state(key.clone()).await?.and_then(|(_, state)| state);
-        let timers = self.core.store.timers(key.clone(), None, 0, TIMERS_SHOWN).await?;
-        Ok(InstanceView { row, state, timers: timers.iter().map(Json::of).collect() })
+        let state = self
+            .core
+            .store
+            .instance_state(key.clone())
+            .await?
+            .and_then(|(_, state)| state);
+        let timers = self
+            .core
+            .store
+            .timers(key.clone(), None, 0, TIMERS_SHOWN)
+            .await?;
+        Ok(InstanceView {
+            row,
+            state,
+            timers: timers.iter().map(Json::of).collect(),
+        })
     }
 
     pub async fn instance_database(&self, key: &Key, user: Option<UserId>) -> StoreResult<Vec<u8>> {

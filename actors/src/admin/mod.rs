@@ -40,7 +40,11 @@ pub struct Admin {
 }
 
 impl Admin {
-    pub(crate) fn new(core: &Arc<Core>, realtime: &Arc<Realtime>, session_key: [u8; 32]) -> Arc<Self> {
+    pub(crate) fn new(
+        core: &Arc<Core>,
+        realtime: &Arc<Realtime>,
+        session_key: [u8; 32],
+    ) -> Arc<Self> {
         Arc::new(Self {
             core: core.clone(),
             realtime: realtime.clone(),
@@ -53,11 +57,20 @@ impl Admin {
         })
     }
 
-    pub async fn list(&self, list: List, filter: Filter, page: PageRequest) -> StoreResult<Page<Json>> {
+    pub async fn list(
+        &self,
+        list: List,
+        filter: Filter,
+        page: PageRequest,
+    ) -> StoreResult<Page<Json>> {
         match list {
             List::Stored(list) => {
                 let Page { items, total, next } = self.stored(list, filter, page).await?;
-                Ok(Page { items: items.iter().map(Json::of).collect(), total, next })
+                Ok(Page {
+                    items: items.iter().map(Json::of).collect(),
+                    total,
+                    next,
+                })
             }
             List::Live(list) => self.live(list, filter, page).await,
         }
@@ -65,17 +78,39 @@ impl Admin {
 
     pub async fn backlog(&self, user: Option<UserId>) -> StoreResult<Backlog> {
         let _lock = self.lock_queries(user).await;
-        self.core.store.backlog(user, self.stuck_before(), self.core.environment.now()).await
+        self.core
+            .store
+            .backlog(user, self.stuck_before(), self.core.environment.now())
+            .await
     }
 
     pub async fn overview(&self, user: Option<UserId>) -> StoreResult<Overview> {
-        let Core { context, online, agents, .. } = &*self.core;
+        let Core {
+            context,
+            online,
+            agents,
+            ..
+        } = &*self.core;
         let (agents, agents_online) = match user {
             None => (context.store.count_agents().await?, online.ids().len()),
             Some(user) => {
                 let _lock = self.lock_queries(Some(user)).await;
-                let owned = context.store.owned_ids(user).await?.into_iter().map(AgentId::from_bytes);
-                let total = agents.owned_by(user, PageRequest { limit: 1, after: None }).await?.total;
+                let owned = context
+                    .store
+                    .owned_ids(user)
+                    .await?
+                    .into_iter()
+                    .map(AgentId::from_bytes);
+                let total = agents
+                    .owned_by(
+                        user,
+                        PageRequest {
+                            limit: 1,
+                            after: None,
+                        },
+                    )
+                    .await?
+                    .total;
                 (total, owned.filter(|agent| online.contains(*agent)).count())
             }
         };
@@ -101,7 +136,13 @@ impl Admin {
 
     /// A search can scan a whole table, so only two queries run at once: one of the operator's and one of a user's.
     async fn lock_queries(&self, user: Option<UserId>) -> MutexGuard<'_, ()> {
-        if user.is_some() { &self.user_queries } else { &self.operator_queries }.lock().await
+        if user.is_some() {
+            &self.user_queries
+        } else {
+            &self.operator_queries
+        }
+        .lock()
+        .await
     }
 
     fn stuck_before(&self) -> Timestamp {
@@ -115,7 +156,11 @@ impl Admin {
         filter: Filter,
         page: PageRequest,
     ) -> StoreResult<Page<StoredRow>> {
-        let pools = if list == StoredList::Queues { self.pools(filter.user).await? } else { BTreeMap::new() };
+        let pools = if list == StoredList::Queues {
+            self.pools(filter.user).await?
+        } else {
+            BTreeMap::new()
+        };
         let _lock = self.lock_queries(filter.user).await;
         let online = match filter.status.as_deref() {
             Some("online" | "offline") => self.core.online.ids().into_iter().collect(),
@@ -129,11 +174,21 @@ impl Admin {
             now: self.core.environment.now(),
             online,
         };
-        let Page { mut items, total, next } = self.core.store.admin_list(list, query).await?;
-        let ids = items.iter_mut().flat_map(StoredRow::agents).map(|agent| agent.id).collect();
+        let Page {
+            mut items,
+            total,
+            next,
+        } = self.core.store.admin_list(list, query).await?;
+        let ids = items
+            .iter_mut()
+            .flat_map(StoredRow::agents)
+            .map(|agent| agent.id)
+            .collect();
         let names = self.names(ids, user).await?;
         let complete = |mut row: StoredRow| {
-            row.agents().into_iter().for_each(|agent| self.fill_in(agent, &names));
+            row.agents()
+                .into_iter()
+                .for_each(|agent| self.fill_in(agent, &names));
             if let StoredRow::Agent(agent) = &mut row {
                 agent.online = self.core.online.contains(agent.id);
                 agent.online_since = self.core.online.since(agent.id);
@@ -144,22 +199,45 @@ impl Admin {
             if let StoredRow::Queue(queue) = &mut row
                 && let Some(pool) = pools.get(&normalized(&queue.capability))
             {
-                let of_version = |version| pool.versions.iter().filter(|served| **served == version).count();
+                let of_version = |version| {
+                    pool.versions
+                        .iter()
+                        .filter(|served| **served == version)
+                        .count()
+                };
                 queue.workers = queue.version.map_or(pool.workers, of_version);
-                queue.free_slots = if queue.workers == 0 { 0 } else { pool.free_slots };
+                queue.free_slots = if queue.workers == 0 {
+                    0
+                } else {
+                    pool.free_slots
+                };
                 if queue.version.is_none() {
                     queue.worker_names.clone_from(&pool.names);
                 }
             }
             row
         };
-        Ok(Page { items: items.into_iter().map(complete).collect(), total, next })
+        Ok(Page {
+            items: items.into_iter().map(complete).collect(),
+            total,
+            next,
+        })
     }
 
-    async fn live(&self, list: LiveList, filter: Filter, page: PageRequest) -> StoreResult<Page<Json>> {
+    async fn live(
+        &self,
+        list: LiveList,
+        filter: Filter,
+        page: PageRequest,
+    ) -> StoreResult<Page<Json>> {
         let user = filter.user;
         // One row more shows whether there is another page.
-        let request = Request::List { list, filter: filter.into(), below: page.after, count: page.limit + 1 };
+        let request = Request::List {
+            list,
+            filter: filter.into(),
+            below: page.after,
+            count: page.limit + 1,
+        };
         let Part { total, mut rows } = self.survey(request).await?;
         let has_more = rows.len() > page.limit;
         rows.truncate(page.limit);
@@ -172,18 +250,27 @@ impl Admin {
         let names = self.names(ids.collect(), user).await?;
         let items = rows.into_iter().map(|(_, row)| match row {
             LiveRow::Connection(mut connection) => {
-                connection.name = connection.name.or_else(|| names.get(&connection.agent_id?)?.name.clone());
+                connection.name = connection
+                    .name
+                    .or_else(|| names.get(&connection.agent_id?)?.name.clone());
                 Json::of(&connection)
             }
             LiveRow::Alert(mut alert) => {
-                alert.agent.iter_mut().for_each(|agent| self.fill_in(agent, &names));
+                alert
+                    .agent
+                    .iter_mut()
+                    .for_each(|agent| self.fill_in(agent, &names));
                 Json::of(&alert)
             }
             LiveRow::Channel(channel) => Json::of(&channel),
             LiveRow::Node(node) => Json::of(&node),
             LiveRow::Pool(pool) => Json::of(&pool),
         });
-        Ok(Page { items: items.collect(), total, next })
+        Ok(Page {
+            items: items.collect(),
+            total,
+            next,
+        })
     }
 
     async fn names(
@@ -194,12 +281,22 @@ impl Admin {
         if ids.is_empty() {
             return Ok(HashMap::new());
         }
-        Ok(self.core.store.agent_names(ids, user).await?.into_iter().map(|agent| (agent.id, agent)).collect())
+        Ok(self
+            .core
+            .store
+            .agent_names(ids, user)
+            .await?
+            .into_iter()
+            .map(|agent| (agent.id, agent))
+            .collect())
     }
 
     fn fill_in(&self, agent: &mut AgentRef, names: &HashMap<AgentId, AgentRef>) {
         if let Some(named) = names.get(&agent.id) {
-            *agent = AgentRef { online: Some(self.core.online.contains(agent.id)), ..named.clone() };
+            *agent = AgentRef {
+                online: Some(self.core.online.contains(agent.id)),
+                ..named.clone()
+            };
         }
     }
 }

@@ -2,7 +2,9 @@
 
 use std::collections::HashSet;
 
-use muster_protocol::admin::live::{AlertRow, ConnectionRow, Key, LiveRow, NodeRow, Part, highest, key_of};
+use muster_protocol::admin::live::{
+    AlertRow, ConnectionRow, Key, LiveRow, NodeRow, Part, highest, key_of,
+};
 use muster_protocol::admin::{Filter, LiveList};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::reports::alerts::Subject;
@@ -20,7 +22,9 @@ struct Visible(Option<HashSet<[u8; 16]>>);
 
 impl Visible {
     fn includes(&self, id: Option<&[u8; 16]>) -> bool {
-        self.0.as_ref().is_none_or(|owned| id.is_some_and(|id| owned.contains(id)))
+        self.0
+            .as_ref()
+            .is_none_or(|owned| id.is_some_and(|id| owned.contains(id)))
     }
 
     fn includes_either(&self, agent: Option<AgentId>, user: Option<UserId>) -> bool {
@@ -32,62 +36,113 @@ impl Visible {
 impl Admin {
     pub(super) async fn answer(&self, request: &Request) -> StoreResult<Part> {
         match request {
-            Request::List { list, filter, below, count } => {
+            Request::List {
+                list,
+                filter,
+                below,
+                count,
+            } => {
                 let visible = self.visible(filter.user).await?;
                 let rows = match list {
-                    LiveList::Connections => return Ok(self.connections(filter, &visible, *below, *count)),
+                    LiveList::Connections => {
+                        return Ok(self.connections(filter, &visible, *below, *count));
+                    }
                     LiveList::Channels => self.channels(filter, &visible),
                     LiveList::Alerts => self.alerts(filter, &visible),
                     LiveList::Nodes => Vec::from_iter(self.node(filter)),
                     LiveList::Pools => {
-                        let pools =
-                            self.core.queues.stats.pools(|agent| visible.includes_either(Some(agent), None));
-                        pools.into_iter().map(|(name, pool)| (key_of(&name), LiveRow::Pool(pool))).collect()
+                        let pools = self
+                            .core
+                            .queues
+                            .stats
+                            .pools(|agent| visible.includes_either(Some(agent), None));
+                        pools
+                            .into_iter()
+                            .map(|(name, pool)| (key_of(&name), LiveRow::Pool(pool)))
+                            .collect()
                     }
                 };
-                Ok(Part { total: rows.len() as u64, rows: highest(rows, *below, *count) })
+                Ok(Part {
+                    total: rows.len() as u64,
+                    rows: highest(rows, *below, *count),
+                })
             }
             Request::Disconnect { id, user } => {
                 let visible = self.visible(*user).await?;
-                let all = self.core.connections.list(|agent, user| visible.includes_either(agent, user));
-                let found =
-                    all.iter().find(|listed| listed.id == *id).and_then(|listed| listed.connection.upgrade());
-                let closed =
-                    found.map(|connection| connection.disconnect("disconnected by an administrator"));
-                Ok(Part { total: closed.is_some().into(), rows: Vec::new() })
+                let all = self
+                    .core
+                    .connections
+                    .list(|agent, user| visible.includes_either(agent, user));
+                let found = all
+                    .iter()
+                    .find(|listed| listed.id == *id)
+                    .and_then(|listed| listed.connection.upgrade());
+                let closed = found
+                    .map(|connection| connection.disconnect("disconnected by an administrator"));
+                Ok(Part {
+                    total: closed.is_some().into(),
+                    rows: Vec::new(),
+                })
             }
         }
     }
 
     async fn visible(&self, user: Option<UserId>) -> StoreResult<Visible> {
-        let Some(user) = user else { return Ok(Visible(None)) };
+        let Some(user) = user else {
+            return Ok(Visible(None));
+        };
         let _lock = self.lock_queries(Some(user)).await;
         let owned = self.core.store.owned_ids(user).await?;
-        Ok(Visible(Some(owned.into_iter().chain([*user.as_bytes()]).collect())))
+        Ok(Visible(Some(
+            owned.into_iter().chain([*user.as_bytes()]).collect(),
+        )))
     }
 
-    fn connections(&self, filter: &Filter, visible: &Visible, below: Option<Key>, count: usize) -> Part {
+    fn connections(
+        &self,
+        filter: &Filter,
+        visible: &Visible,
+        below: Option<Key>,
+        count: usize,
+    ) -> Part {
         let mut all = self.core.connections.list(|agent, user| {
-            visible.includes_either(agent, user) && (filter.agent.is_none() || filter.agent == agent)
+            visible.includes_either(agent, user)
+                && (filter.agent.is_none() || filter.agent == agent)
         });
         // Describing a connection takes its locks, so without a search only one page is described.
         if filter.text.is_some() {
-            all.retain(|listed| self.describe(listed).is_some_and(|row| matches(filter, &row)));
+            all.retain(|listed| {
+                self.describe(listed)
+                    .is_some_and(|row| matches(filter, &row))
+            });
         }
         let total = all.len() as u64;
-        let keyed = all.into_iter().map(|listed| (*listed.id.as_bytes(), listed)).collect();
+        let keyed = all
+            .into_iter()
+            .map(|listed| (*listed.id.as_bytes(), listed))
+            .collect();
         // With some to spare: a page that is short because a connection just closed would look like the last.
-        let rows = highest(keyed, below, 2 * count).into_iter().filter_map(|(key, listed)| {
-            let mut row = self.describe(&listed)?;
-            row.topics.truncate(TOPICS_SHOWN);
-            Some((key, LiveRow::Connection(row)))
-        });
-        Part { total, rows: rows.take(count).collect() }
+        let rows = highest(keyed, below, 2 * count)
+            .into_iter()
+            .filter_map(|(key, listed)| {
+                let mut row = self.describe(&listed)?;
+                row.topics.truncate(TOPICS_SHOWN);
+                Some((key, LiveRow::Connection(row)))
+            });
+        Part {
+            total,
+            rows: rows.take(count).collect(),
+        }
     }
 
     fn describe(&self, listed: &Listed) -> Option<ConnectionRow> {
-        let Description { protocol, app, peer, topics, queued_bytes } =
-            listed.connection.upgrade()?.describe();
+        let Description {
+            protocol,
+            app,
+            peer,
+            topics,
+            queued_bytes,
+        } = listed.connection.upgrade()?.describe();
         Some(ConnectionRow {
             id: listed.id,
             node: self.core.cluster.me().name.to_string(),
@@ -111,8 +166,17 @@ impl Admin {
             .rooms
             .channels_here(|app| visible.includes(Some(app.as_bytes())))
             .into_iter()
-            .filter(|row| id == Some(*row.app_id.as_bytes()) || filter.matches([row.name.as_str()]));
-        channels.map(|row| (key_of(&format!("{} {}", row.app_id, row.name)), LiveRow::Channel(row))).collect()
+            .filter(|row| {
+                id == Some(*row.app_id.as_bytes()) || filter.matches([row.name.as_str()])
+            });
+        channels
+            .map(|row| {
+                (
+                    key_of(&format!("{} {}", row.app_id, row.name)),
+                    LiveRow::Channel(row),
+                )
+            })
+            .collect()
     }
 
     fn alerts(&self, filter: &Filter, visible: &Visible) -> Vec<(Key, LiveRow)> {
@@ -171,7 +235,11 @@ fn matches(filter: &Filter, row: &ConnectionRow) -> bool {
         row.user_id.map(|id| *id.as_bytes()),
         row.app_id.map(|id| *id.as_bytes()),
     ];
-    let texts =
-        [&row.node, &row.protocol].into_iter().chain(&row.name).chain(&row.address).chain(&row.topics);
-    filter.id().is_some_and(|id| ids.contains(&Some(id))) || filter.matches(texts.map(String::as_str))
+    let texts = [&row.node, &row.protocol]
+        .into_iter()
+        .chain(&row.name)
+        .chain(&row.address)
+        .chain(&row.topics);
+    filter.id().is_some_and(|id| ids.contains(&Some(id)))
+        || filter.matches(texts.map(String::as_str))
 }

@@ -65,15 +65,28 @@ struct TopicListener(Weak<Admin>);
 
 impl Listener for TopicListener {
     fn hear(&self, event: &str, payload: &Json) {
-        let Some(admin) = self.0.upgrade() else { return };
+        let Some(admin) = self.0.upgrade() else {
+            return;
+        };
         if event == REQUEST
-            && let Ok(Question { number, reply_to, request }) = payload.parse()
+            && let Ok(Question {
+                number,
+                reply_to,
+                request,
+            }) = payload.parse()
         {
             runtime::spawn(async move {
                 match admin.answer(&request).await {
                     Ok(part) => {
-                        let reply = Reply { number, node: admin.core.cluster.me().name.clone(), part };
-                        admin.core.pubsub.publish_elsewhere(&reply_to, REPLY, &Json::of(&reply));
+                        let reply = Reply {
+                            number,
+                            node: admin.core.cluster.me().name.clone(),
+                            part,
+                        };
+                        admin
+                            .core
+                            .pubsub
+                            .publish_elsewhere(&reply_to, REPLY, &Json::of(&reply));
                     }
                     Err(error) => {
                         tracing::warn!(%error, "cannot respond to a console request from another node")
@@ -94,7 +107,10 @@ impl Admin {
         if self.core.cluster.is_alone() {
             return;
         }
-        let (pubsub, listener) = (&self.core.pubsub, Arc::new(TopicListener(Arc::downgrade(self))));
+        let (pubsub, listener) = (
+            &self.core.pubsub,
+            Arc::new(TopicListener(Arc::downgrade(self))),
+        );
         let requests = pubsub.listen(ALL_NODES, 1, listener.clone()).await;
         let newer = pubsub.listen(NEWER_NODES, 1, listener.clone()).await;
         let _once = self.surveys.subscriptions.set([
@@ -118,15 +134,32 @@ impl Admin {
             open.retain(|_, replies| !replies.is_closed());
             open.insert(number, sender);
         }
-        let topic = if matches!(request, Request::List { list: LiveList::Pools, .. }) {
+        let topic = if matches!(
+            request,
+            Request::List {
+                list: LiveList::Pools,
+                ..
+            }
+        ) {
             NEWER_NODES
         } else {
             ALL_NODES
         };
-        let question = Json::of(&Question { number, reply_to: self.reply_topic(), request });
+        let question = Json::of(&Question {
+            number,
+            reply_to: self.reply_topic(),
+            request,
+        });
         let mut awaited = self.core.pubsub.wanted_by(topic);
-        awaited.retain(|node| members.nodes.iter().any(|member| member.key == *node && !member.suspect));
-        self.core.pubsub.publish_elsewhere(topic, REQUEST, &question);
+        awaited.retain(|node| {
+            members
+                .nodes
+                .iter()
+                .any(|member| member.key == *node && !member.suspect)
+        });
+        self.core
+            .pubsub
+            .publish_elsewhere(topic, REQUEST, &question);
         let collect = async {
             while !awaited.is_empty()
                 && let Some(reply) = replies.recv().await

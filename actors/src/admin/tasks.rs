@@ -26,25 +26,55 @@ impl Admin {
         user: Option<UserId>,
         roles: &[Role],
     ) -> Result<TaskReport, Refusal> {
-        let (mut own, _) =
-            self.task_rows(Filter { text: Some(task.id.to_string()), ..Filter::all(user) }).await?;
+        let (mut own, _) = self
+            .task_rows(Filter {
+                text: Some(task.id.to_string()),
+                ..Filter::all(user)
+            })
+            .await?;
         own.retain(|row| row.id == task.id);
-        let (children, child_count) =
-            self.task_rows(Filter { parent: Some(task.id), ..Filter::all(user) }).await?;
+        let (children, child_count) = self
+            .task_rows(Filter {
+                parent: Some(task.id),
+                ..Filter::all(user)
+            })
+            .await?;
         let (priced_children, priced_child_count) = if child_count == 0 {
             (Vec::new(), 0)
         } else {
-            self.task_rows(Filter { parent: Some(task.id), only_priced: true, ..Filter::all(user) }).await?
+            self.task_rows(Filter {
+                parent: Some(task.id),
+                only_priced: true,
+                ..Filter::all(user)
+            })
+            .await?
         };
-        let (tasks, inspector) = (&self.core.tasks, user.map_or(Inspector::Operator, Inspector::User));
+        let (tasks, inspector) = (
+            &self.core.tasks,
+            user.map_or(Inspector::Operator, Inspector::User),
+        );
         let mut periods = periods(&tasks.access.timeline_for(task.id, roles, inspector).await?);
         periods.drain(..periods.len().saturating_sub(PERIODS_MAX));
-        let names = self.names(periods.iter().filter_map(|period| period.agent_id).collect(), user).await?;
+        let names = self
+            .names(
+                periods
+                    .iter()
+                    .filter_map(|period| period.agent_id)
+                    .collect(),
+                user,
+            )
+            .await?;
         let now = self.core.environment.now();
         let explain = |period: Period| {
             let mut worker = period.agent_id.map(AgentRef::from);
-            worker.iter_mut().for_each(|worker| self.fill_in(worker, &names));
-            let duration_ms = period.ended_at.unwrap_or(now).ms_since(period.started_at).max(0);
+            worker
+                .iter_mut()
+                .for_each(|worker| self.fill_in(worker, &names));
+            let duration_ms = period
+                .ended_at
+                .unwrap_or(now)
+                .ms_since(period.started_at)
+                .max(0);
             PeriodRow {
                 duration_ms,
                 worker,
@@ -54,8 +84,10 @@ impl Admin {
             }
         };
         let answer = Box::pin(self.core.conversations.view_of(task)).await?;
-        let (steps, step_count) =
-            tasks.steps.list(task, StepSelection::Notable { limit: STEPS_MAX }, inspector).await?;
+        let (steps, step_count) = tasks
+            .steps
+            .list(task, StepSelection::Notable { limit: STEPS_MAX }, inspector)
+            .await?;
         let events = Box::pin(tasks.events.previews(task, inspector)).await?;
         Ok(TaskReport {
             steps,
@@ -76,29 +108,48 @@ impl Admin {
             last_seq: answer.as_ref().map_or(0, |answer| answer.last_seq),
             parts: answer.and_then(|answer| answer.parts),
             questions: task.questions().cloned().collect(),
-            awaited_events: task.queue.iter().flat_map(|record| &record.waits.events).cloned().collect(),
+            awaited_events: task
+                .queue
+                .iter()
+                .flat_map(|record| &record.waits.events)
+                .cloned()
+                .collect(),
             events,
             error_reason: task.view().error_reason,
         })
     }
 
-    async fn cleanup_rows(&self, task: &Task, user: Option<UserId>) -> StoreResult<Vec<CleanupRow>> {
+    async fn cleanup_rows(
+        &self,
+        task: &Task,
+        user: Option<UserId>,
+    ) -> StoreResult<Vec<CleanupRow>> {
         let (mut rows, mut reads) = (Vec::new(), 0);
         for cleanup in self.core.store.cleanups(task.id).await? {
             let mut task_status = None;
             if let Some(id) = cleanup.task_id.filter(|_| reads < CLEANUP_TASKS_MAX) {
                 reads += 1;
                 let found = if_found(self.core.store.task_without_input(id).await)?;
-                task_status =
-                    found.filter(|task| user.is_none() || task.client_owner == user).map(|task| task.status);
+                task_status = found
+                    .filter(|task| user.is_none() || task.client_owner == user)
+                    .map(|task| task.status);
             }
-            rows.push(CleanupRow { cleanup, task_status });
+            rows.push(CleanupRow {
+                cleanup,
+                task_status,
+            });
         }
         Ok(rows)
     }
 
-    async fn trigger_row(&self, task: &Task, user: Option<UserId>) -> StoreResult<Option<TriggerRow>> {
-        let Some(trigger) = task.trigger() else { return Ok(None) };
+    async fn trigger_row(
+        &self,
+        task: &Task,
+        user: Option<UserId>,
+    ) -> StoreResult<Option<TriggerRow>> {
+        let Some(trigger) = task.trigger() else {
+            return Ok(None);
+        };
         let kind = match trigger.message_id {
             Some(_) => "message",
             None if task.capability == ON_VOTE => "vote",
@@ -107,16 +158,31 @@ impl Admin {
         let mut from = AgentRef::from(trigger.from_agent_id);
         let names = self.names(vec![from.id], user).await?;
         self.fill_in(&mut from, &names);
-        Ok(Some(TriggerRow { kind, from, message_id: trigger.message_id }))
+        Ok(Some(TriggerRow {
+            kind,
+            from,
+            message_id: trigger.message_id,
+        }))
     }
 
     async fn task_rows(&self, filter: Filter) -> StoreResult<(Vec<TaskRow>, u64)> {
-        let page =
-            self.stored(StoredList::Tasks, filter, PageRequest { limit: CHILDREN_MAX, after: None }).await?;
-        let rows = page
-            .items
-            .into_iter()
-            .filter_map(|row| if let StoredRow::Task(task) = row { Some(*task) } else { None });
+        let page = self
+            .stored(
+                StoredList::Tasks,
+                filter,
+                PageRequest {
+                    limit: CHILDREN_MAX,
+                    after: None,
+                },
+            )
+            .await?;
+        let rows = page.items.into_iter().filter_map(|row| {
+            if let StoredRow::Task(task) = row {
+                Some(*task)
+            } else {
+                None
+            }
+        });
         Ok((rows.collect(), page.total))
     }
 }

@@ -18,7 +18,10 @@ pub struct Accounts {
 
 impl Accounts {
     pub(crate) fn new(context: &Arc<Context>, notices: Arc<Notices>) -> Self {
-        Self { context: context.clone(), notices }
+        Self {
+            context: context.clone(),
+            notices,
+        }
     }
 
     pub async fn create_user(&self, name: String) -> StoreResult<User> {
@@ -37,17 +40,34 @@ impl Accounts {
     /// Suspends a user with their tokens, agents and app keys, or lets them all return.
     pub async fn suspend_user(&self, id: UserId, is_suspended: bool) -> StoreResult<User> {
         let now = self.context.environment.now();
-        let change = self.context.store.suspend_user(id, is_suspended, now).await?;
-        self.notices.credentials_ended(&change.credentials, "user suspended");
-        change.agents.into_iter().for_each(|agent| self.notices.status_changed(&Arc::new(agent)));
+        let change = self
+            .context
+            .store
+            .suspend_user(id, is_suspended, now)
+            .await?;
+        self.notices
+            .credentials_ended(&change.credentials, "user suspended");
+        change
+            .agents
+            .into_iter()
+            .for_each(|agent| self.notices.status_changed(&Arc::new(agent)));
         Ok(change.user)
     }
 
     /// A session beyond the owner's limit evicts the oldest ones.
-    pub async fn add_credential(&self, credential: Credential, hash: SecretHash) -> StoreResult<()> {
+    pub async fn add_credential(
+        &self,
+        credential: Credential,
+        hash: SecretHash,
+    ) -> StoreResult<()> {
         let live_max = self.context.limits.credentials_per_owner_max;
-        let evicted = self.context.store.create_credential(credential, hash, live_max).await?;
-        self.notices.credentials_ended(&evicted, "too many sessions");
+        let evicted = self
+            .context
+            .store
+            .create_credential(credential, hash, live_max)
+            .await?;
+        self.notices
+            .credentials_ended(&evicted, "too many sessions");
         Ok(())
     }
 
@@ -61,7 +81,11 @@ impl Accounts {
         reason: &str,
     ) -> StoreResult<(Vec<CredentialId>, usize)> {
         let now = self.context.environment.now();
-        let revoked = self.context.store.revoke_credential(owner, id, now, derived).await?;
+        let revoked = self
+            .context
+            .store
+            .revoke_credential(owner, id, now, derived)
+            .await?;
         let closed = self.notices.credentials_ended(&revoked, reason);
         Ok((revoked, closed))
     }
@@ -73,7 +97,8 @@ impl Accounts {
         hash: SecretHash,
     ) -> StoreResult<Credential> {
         let (new, revoked) = self.context.store.rotate_credential(old, new, hash).await?;
-        self.notices.credentials_ended(&revoked, "credential rotated");
+        self.notices
+            .credentials_ended(&revoked, "credential rotated");
         Ok(new)
     }
 
@@ -89,14 +114,25 @@ impl Accounts {
         self.context.store.credentials_of(owner).await
     }
 
-    pub async fn caller_by_hash(&self, hash: SecretHash) -> StoreResult<(Credential, Option<Agent>)> {
+    pub async fn caller_by_hash(
+        &self,
+        hash: SecretHash,
+    ) -> StoreResult<(Credential, Option<Agent>)> {
         self.context.store.caller_by_hash(hash).await
     }
 
-    pub async fn create_stream_ticket(&self, ticket: StreamTicket, now: Timestamp) -> StoreResult<()> {
+    pub async fn create_stream_ticket(
+        &self,
+        ticket: StreamTicket,
+        now: Timestamp,
+    ) -> StoreResult<()> {
         self.context
             .store
-            .create_stream_ticket(ticket, self.context.limits.stream_tickets_per_owner_max, now)
+            .create_stream_ticket(
+                ticket,
+                self.context.limits.stream_tickets_per_owner_max,
+                now,
+            )
             .await
     }
 
@@ -107,6 +143,9 @@ impl Accounts {
         now: Timestamp,
         until: Timestamp,
     ) -> StoreResult<StreamTicket> {
-        self.context.store.use_stream_ticket(hash, task, now, until).await
+        self.context
+            .store
+            .use_stream_ticket(hash, task, now, until)
+            .await
     }
 }

@@ -62,7 +62,9 @@ impl Address {
     /// Whether this agent blocks `other`, or is blocked by it.
     #[must_use]
     pub fn is_blocked(&self, other: AgentId, now: Timestamp) -> bool {
-        self.blocked.get(&other).is_some_and(|until| until.is_none_or(|until| now < until))
+        self.blocked
+            .get(&other)
+            .is_some_and(|until| until.is_none_or(|until| now < until))
     }
 }
 
@@ -93,7 +95,8 @@ impl Load {
 
     /// Whether one more message fits within `most`. The first always fits.
     const fn takes(self, bytes: usize, most: Self) -> bool {
-        self.messages == 0 || self.messages < most.messages && self.bytes.saturating_add(bytes) <= most.bytes
+        self.messages == 0
+            || self.messages < most.messages && self.bytes.saturating_add(bytes) <= most.bytes
     }
 }
 
@@ -106,12 +109,21 @@ struct Bounds {
 
 impl Bounds {
     fn of(limits: &Limits) -> Self {
-        let all = Load { messages: limits.mailbox_messages_max, bytes: limits.mailbox_bytes_max };
+        let all = Load {
+            messages: limits.mailbox_messages_max,
+            bytes: limits.mailbox_bytes_max,
+        };
         let share = |whole: usize| {
             (whole / 100).saturating_mul(limits.mailbox_sender_percent.min(100))
                 + whole % 100 * limits.mailbox_sender_percent.min(100) / 100
         };
-        Self { all, each: Load { messages: share(all.messages).max(1), bytes: share(all.bytes) } }
+        Self {
+            all,
+            each: Load {
+                messages: share(all.messages).max(1),
+                bytes: share(all.bytes),
+            },
+        }
     }
 }
 
@@ -120,11 +132,20 @@ impl Queue {
         let refused = |message: &str, held: Load, most: Load| {
             let full = Refusal::field(ErrorCode::LimitReached, "to_agent_id", message);
             let limit = if held.messages >= most.messages {
-                Limit { setting: "limits.mailbox_messages_max", value: bounds.all.messages }
+                Limit {
+                    setting: "limits.mailbox_messages_max",
+                    value: bounds.all.messages,
+                }
             } else {
-                Limit { setting: "limits.mailbox_bytes_max", value: bounds.all.bytes }
+                Limit {
+                    setting: "limits.mailbox_bytes_max",
+                    value: bounds.all.bytes,
+                }
             };
-            Err(full.at(&limit).with("max", &most.messages).with("bytes_max", &most.bytes))
+            Err(full
+                .at(&limit)
+                .with("max", &most.messages)
+                .with("bytes_max", &most.bytes))
         };
         if !self.all.takes(bytes, bounds.all) {
             return refused(
@@ -153,9 +174,14 @@ impl Queue {
     }
 
     fn counted(&mut self, waiting: store::Waiting, now_ms: u64) {
-        self.all = Load { messages: waiting.messages, bytes: waiting.bytes };
+        self.all = Load {
+            messages: waiting.messages,
+            bytes: waiting.bytes,
+        };
         let heavy = waiting.heavy.into_iter();
-        self.senders = heavy.map(|(sender, (messages, bytes))| (sender, Load { messages, bytes })).collect();
+        self.senders = heavy
+            .map(|(sender, (messages, bytes))| (sender, Load { messages, bytes }))
+            .collect();
         self.counted_at_ms = Some(now_ms);
     }
 }
@@ -179,7 +205,12 @@ impl Addresses {
     #[must_use]
     pub fn new(context: &Arc<Context>) -> Self {
         let known = Cache::new(context.limits.message_addresses_max);
-        Self { context: context.clone(), bounds: Bounds::of(&context.limits), known, changes: Mutex::new(0) }
+        Self {
+            context: context.clone(),
+            bounds: Bounds::of(&context.limits),
+            known,
+            changes: Mutex::new(0),
+        }
     }
 
     /// Returns an agent's cache entry, loading it if it is missing or expired.
@@ -195,8 +226,11 @@ impl Addresses {
             return Ok(address.clone());
         }
         let changes_before = *self.changes.lock();
-        let (record, blocked) =
-            self.context.store.agent_with_blocks(agent, self.context.environment.now()).await?;
+        let (record, blocked) = self
+            .context
+            .store
+            .agent_with_blocks(agent, self.context.environment.now())
+            .await?;
         let queue = before.map(|address| address.queue.clone());
         let address = Arc::new(address(record, blocked, queue, now_ms));
         let changes = self.changes.lock();
@@ -208,7 +242,11 @@ impl Addresses {
 
     /// The lane of the recipient's handler for a message type, as far as the cache knows.
     pub(crate) fn handler_lane(&self, to: AgentId, kind: &str) -> Option<Lane> {
-        self.known.get(&to)?.handlers.for_message(kind).map(|name| QueueAudience::Handler(to).lane(name))
+        self.known
+            .get(&to)?
+            .handlers
+            .for_message(kind)
+            .map(|name| QueueAudience::Handler(to).lane(name))
     }
 
     /// Reserves room for a message in the recipient's queue, within the sender's share.
@@ -228,7 +266,10 @@ impl Addresses {
             // Deliveries may have freed room, so a queue that was not full at its last count is recounted at once.
             let is_old = |at_ms| now_ms.saturating_sub(at_ms) >= COUNT_EVERY_MS;
             let may_count = !queue.was_full || queue.counted_at_ms.is_none_or(is_old);
-            match queue.counted_at_ms.map(|_| queue.take(from, bytes, &self.bounds)) {
+            match queue
+                .counted_at_ms
+                .map(|_| queue.take(from, bytes, &self.bounds))
+            {
                 Some(Err(_)) if may_count => {
                     // Keeps concurrent senders from recounting too.
                     (queue.counted_at_ms, queue.was_full) = (Some(now_ms), true);
@@ -241,8 +282,15 @@ impl Addresses {
             return known;
         }
         // Senders below half their share restart from zero, which keeps the map small.
-        let heavy = ((self.bounds.each.messages / 2).max(1), (self.bounds.each.bytes / 2).max(1));
-        let waiting = self.context.store.waiting_mail(to, self.bounds.all.messages, heavy).await?;
+        let heavy = (
+            (self.bounds.each.messages / 2).max(1),
+            (self.bounds.each.bytes / 2).max(1),
+        );
+        let waiting = self
+            .context
+            .store
+            .waiting_mail(to, self.bounds.all.messages, heavy)
+            .await?;
         let mut queue = address.queue.lock();
         queue.counted(waiting, now_ms);
         let taken = queue.take(from, bytes, &self.bounds);
@@ -314,12 +362,24 @@ mod tests {
         }
         assert_eq!(taken, 20);
         let mut queue = Queue::default();
-        assert!(queue.take(agent(1), 5_000, &bounds).is_ok(), "into an empty queue");
-        assert!(queue.take(agent(2), 1, &bounds).is_err(), "the queue has its bytes");
+        assert!(
+            queue.take(agent(1), 5_000, &bounds).is_ok(),
+            "into an empty queue"
+        );
+        assert!(
+            queue.take(agent(2), 1, &bounds).is_err(),
+            "the queue has its bytes"
+        );
         let mut queue = Queue::default();
         assert!(queue.take(agent(1), 99, &bounds).is_ok());
-        assert!(queue.take(agent(1), 2, &bounds).is_err(), "the sender has its bytes");
-        assert!(queue.take(agent(2), 500, &bounds).is_ok(), "one message always");
+        assert!(
+            queue.take(agent(1), 2, &bounds).is_err(),
+            "the sender has its bytes"
+        );
+        assert!(
+            queue.take(agent(2), 500, &bounds).is_ok(),
+            "one message always"
+        );
     }
 
     #[test]
@@ -334,13 +394,26 @@ mod tests {
     fn senders_that_are_remembered_are_bounded() {
         let bounds = bounds(100_000, 1_000_000, 10);
         let mut queue = Queue::default();
-        queue.counted(store::Waiting { messages: 7, bytes: 70, heavy: vec![(agent(1), (10_000, 5))] }, 3);
-        assert!(queue.take(agent(1), 1, &bounds).is_err(), "as it was counted");
+        queue.counted(
+            store::Waiting {
+                messages: 7,
+                bytes: 70,
+                heavy: vec![(agent(1), (10_000, 5))],
+            },
+            3,
+        );
+        assert!(
+            queue.take(agent(1), 1, &bounds).is_err(),
+            "as it was counted"
+        );
         for n in 0..5_000 {
             queue.take(agent(n.max(2)), 1, &bounds).unwrap();
             assert!(queue.senders.len() <= SENDERS_MAX);
         }
         assert_eq!(queue.all.messages, 5_007);
-        assert!(queue.counted_at_ms.is_none(), "it is counted before the next one");
+        assert!(
+            queue.counted_at_ms.is_none(),
+            "it is counted before the next one"
+        );
     }
 }

@@ -38,20 +38,37 @@ impl Blocks {
     #[must_use]
     pub fn new(context: &Arc<Context>, presence: Arc<Presence>) -> Self {
         let (ends, telling) = (parking_lot::Mutex::default(), tokio::sync::Mutex::default());
-        Self { presence, context: context.clone(), changes: AtomicU64::new(0), ends, telling }
+        Self {
+            presence,
+            context: context.clone(),
+            changes: AtomicU64::new(0),
+            ends,
+            telling,
+        }
     }
 
     /// The agents that `agent` blocks or is blocked by.
     pub async fn hidden_from(&self, agent: AgentId) -> Result<HashSet<AgentId>, Refusal> {
-        let pairs = self.context.store.blocked_pairs(agent, self.context.environment.now()).await?;
+        let pairs = self
+            .context
+            .store
+            .blocked_pairs(agent, self.context.environment.now())
+            .await?;
         Ok(pairs.into_keys().collect())
     }
 
     pub async fn read_watcher(&self, agent: AgentId) -> Result<Watcher, Refusal> {
         let changes = self.changes.load(Ordering::Acquire);
-        let (agent, pairs) =
-            self.context.store.agent_with_blocks(agent, self.context.environment.now()).await?;
-        Ok(Watcher { agent: Arc::new(agent), pairs, changes })
+        let (agent, pairs) = self
+            .context
+            .store
+            .agent_with_blocks(agent, self.context.environment.now())
+            .await?;
+        Ok(Watcher {
+            agent: Arc::new(agent),
+            pairs,
+            changes,
+        })
     }
 
     /// Watches a topic's presence with an agent's blocks applied.
@@ -63,7 +80,9 @@ impl Blocks {
         view: View,
     ) -> Result<Watching, Refusal> {
         let hidden = self.hidden_keys(watcher.agent.id, &watcher.pairs);
-        let watching = self.presence.watch(topic, outlet, watcher.agent.viewer(), view, hidden);
+        let watching = self
+            .presence
+            .watch(topic, outlet, watcher.agent.viewer(), view, hidden);
         // A block added between the read and the watch would otherwise be missed.
         if self.changes.load(Ordering::Acquire) != watcher.changes {
             self.tell(watcher.agent.id).await?;
@@ -91,8 +110,12 @@ impl Blocks {
 
     /// Updates the views of watchers whose blocks have expired.
     pub async fn end_due(&self, now: Timestamp) {
-        let due: Vec<AgentId> =
-            self.ends.lock().extract_if(|_, end| *end <= now).map(|(agent, _)| agent).collect();
+        let due: Vec<AgentId> = self
+            .ends
+            .lock()
+            .extract_if(|_, end| *end <= now)
+            .map(|(agent, _)| agent)
+            .collect();
         for agent in due {
             if let Err(refusal) = self.tell(agent).await {
                 tracing::warn!(%refusal, "cannot read an agent's block list");
@@ -103,7 +126,11 @@ impl Blocks {
 
     async fn tell(&self, viewer: AgentId) -> Result<(), Refusal> {
         let _one_at_a_time = self.telling.lock().await;
-        let pairs = self.context.store.blocked_pairs(viewer, self.context.environment.now()).await?;
+        let pairs = self
+            .context
+            .store
+            .blocked_pairs(viewer, self.context.environment.now())
+            .await?;
         self.presence.hide(viewer, self.hidden_keys(viewer, &pairs));
         Ok(())
     }
@@ -118,6 +145,11 @@ impl Blocks {
         if pairs.is_empty() {
             return None;
         }
-        Some(Arc::new(pairs.keys().map(|id| SmolStr::from(id.to_string())).collect()))
+        Some(Arc::new(
+            pairs
+                .keys()
+                .map(|id| SmolStr::from(id.to_string()))
+                .collect(),
+        ))
     }
 }

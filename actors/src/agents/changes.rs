@@ -32,9 +32,18 @@ pub struct AgentChanges {
 
 impl AgentChanges {
     #[must_use]
-    pub fn new(context: &Arc<Context>, notices: Arc<Notices>, presence: Arc<Presence>) -> Arc<Self> {
+    pub fn new(
+        context: &Arc<Context>,
+        notices: Arc<Notices>,
+        presence: Arc<Presence>,
+    ) -> Arc<Self> {
         let changing = std::array::from_fn(|_| tokio::sync::Mutex::default());
-        Arc::new(Self { context: context.clone(), notices, presence, changing })
+        Arc::new(Self {
+            context: context.clone(),
+            notices,
+            presence,
+            changing,
+        })
     }
 
     /// Updates an agent's record and notifies its watchers.
@@ -47,7 +56,9 @@ impl AgentChanges {
         new: impl Fn(Agent) -> Result<Agent, Refusal>,
     ) -> Result<Arc<Agent>, Refusal> {
         let change = |agent| new(agent).map(Some);
-        self.change_unless(id, change).await?.ok_or_else(|| ErrorCode::Internal.into())
+        self.change_unless(id, change)
+            .await?
+            .ok_or_else(|| ErrorCode::Internal.into())
     }
 
     /// Like [`Self::change`], but does nothing if `new` returns `None`.
@@ -57,14 +68,27 @@ impl AgentChanges {
         new: impl Fn(Agent) -> Result<Option<Agent>, Refusal>,
     ) -> Result<Option<Arc<Agent>>, Refusal> {
         // The last byte of an id is random.
-        let _alone = self.changing[usize::from(id.as_bytes()[15]) % CHANGE_STRIPES].lock().await;
+        let _alone = self.changing[usize::from(id.as_bytes()[15]) % CHANGE_STRIPES]
+            .lock()
+            .await;
         for _ in 0..CHANGE_ATTEMPTS_MAX {
             let read = self.context.store.agent(id).await?;
             // Strictly increasing, so compare-and-set detects two changes within one millisecond.
-            let updated_at = self.context.environment.now().max(read.updated_at.plus_ms(1));
-            let Some(new) = new(read.clone())? else { return Ok(None) };
+            let updated_at = self
+                .context
+                .environment
+                .now()
+                .max(read.updated_at.plus_ms(1));
+            let Some(new) = new(read.clone())? else {
+                return Ok(None);
+            };
             let changed = Agent { updated_at, ..new };
-            match self.context.store.update_agent(&read, changed.clone()).await {
+            match self
+                .context
+                .store
+                .update_agent(&read, changed.clone())
+                .await
+            {
                 Ok(()) => {
                     let agent = Arc::new(changed);
                     self.notices.agent_changed(&agent);
@@ -90,8 +114,17 @@ impl AgentChanges {
         let is_known = agent.visible_to == Audience::Everybody || self.notices.is_online(agent.id);
         if agent.status.is_discoverable() && is_known {
             let (capabilities, metadata) = (&agent.capabilities, &agent.metadata);
-            let updated = Json::of(&Updated { agent_id: agent.id, capabilities, metadata });
-            self.presence.tell(DISCOVERY, &agent.id.to_string(), event::AGENT_UPDATED, updated);
+            let updated = Json::of(&Updated {
+                agent_id: agent.id,
+                capabilities,
+                metadata,
+            });
+            self.presence.tell(
+                DISCOVERY,
+                &agent.id.to_string(),
+                event::AGENT_UPDATED,
+                updated,
+            );
         }
     }
 
@@ -118,7 +151,13 @@ impl AgentChanges {
         is_repeat: bool,
     ) -> Result<(), Refusal> {
         let said = |agent: Agent| {
-            let metadata = status::said(&agent.metadata, payload, at, is_repeat, &self.context.limits)?;
+            let metadata = status::said(
+                &agent.metadata,
+                payload,
+                at,
+                is_repeat,
+                &self.context.limits,
+            )?;
             Ok(metadata.map(|metadata| Agent { metadata, ..agent }))
         };
         if let Some(agent) = self.change_unless(id, said).await? {

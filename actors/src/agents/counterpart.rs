@@ -30,8 +30,15 @@ pub fn takes_no_work(field: &'static str) -> Refusal {
 }
 
 /// Whether `agent` has received a message from `other`, or shares a task with it.
-pub async fn are_acquainted(store: &dyn Store, agent: AgentId, other: AgentId) -> Result<bool, Refusal> {
-    let one = || PageRequest { limit: 1, after: None };
+pub async fn are_acquainted(
+    store: &dyn Store,
+    agent: AgentId,
+    other: AgentId,
+) -> Result<bool, Refusal> {
+    let one = || PageRequest {
+        limit: 1,
+        after: None,
+    };
     let from_other = MessageFilter {
         party: Party::Agent(agent),
         from: Some(other),
@@ -43,7 +50,11 @@ pub async fn are_acquainted(store: &dyn Store, agent: AgentId, other: AgentId) -
         return Ok(true);
     }
     for (client, provider) in [(agent, other), (other, agent)] {
-        let together = TaskFilter { client: Some(client), provider: Some(provider), ..TaskFilter::default() };
+        let together = TaskFilter {
+            client: Some(client),
+            provider: Some(provider),
+            ..TaskFilter::default()
+        };
         if !store.tasks(together, one()).await?.items.is_empty() {
             return Ok(true);
         }

@@ -25,11 +25,17 @@ pub struct Directory {
 
 impl Directory {
     pub(crate) fn new(context: &Arc<Context>, notices: Arc<Notices>) -> Self {
-        Self { context: context.clone(), notices }
+        Self {
+            context: context.clone(),
+            notices,
+        }
     }
 
     pub async fn create(&self, agent: Agent, key: Credential, hash: SecretHash) -> StoreResult<()> {
-        self.context.store.create_agent(agent, key, hash, self.context.limits.agents_per_user_max).await
+        self.context
+            .store
+            .create_agent(agent, key, hash, self.context.limits.agents_per_user_max)
+            .await
     }
 
     pub async fn get(&self, id: AgentId) -> StoreResult<Agent> {
@@ -55,7 +61,10 @@ impl Directory {
         except: &HashSet<AgentId>,
         limit: usize,
     ) -> StoreResult<Vec<Agent>> {
-        self.context.store.find_agents(query, viewer, except, limit).await
+        self.context
+            .store
+            .find_agents(query, viewer, except, limit)
+            .await
     }
 
     pub async fn had_key(&self, id: AgentId, key: PublicKey) -> StoreResult<bool> {
@@ -70,8 +79,14 @@ impl Directory {
         self.context.store.set_last_seen(id, now).await
     }
 
-    pub async fn blocks_by(&self, agent: AgentId) -> StoreResult<Vec<(AgentId, Option<Timestamp>)>> {
-        self.context.store.blocks_by(agent, self.context.environment.now()).await
+    pub async fn blocks_by(
+        &self,
+        agent: AgentId,
+    ) -> StoreResult<Vec<(AgentId, Option<Timestamp>)>> {
+        self.context
+            .store
+            .blocks_by(agent, self.context.environment.now())
+            .await
     }
 
     /// `None` for an unknown agent too, so that callers cannot reveal which agents exist.
@@ -84,7 +99,11 @@ impl Directory {
 
     /// Gives an agent that has no owner to a user.
     pub async fn claim(&self, id: AgentId, user: UserId) -> StoreResult<()> {
-        let agent = self.context.store.claim_agent(id, user, self.context.environment.now()).await?;
+        let agent = self
+            .context
+            .store
+            .claim_agent(id, user, self.context.environment.now())
+            .await?;
         self.notices.claimed(id, user);
         self.context.quotas.changed(None);
         self.context.quotas.changed(Some(user));
@@ -115,7 +134,10 @@ impl Directory {
             return Err(ErrorCode::NotFound.into());
         }
         let limit = limit!(self.context.limits, blocks_per_agent_max);
-        store.block(agent.id, other, until, limit.value).await.map_err(|error| error.at(limit))?;
+        store
+            .block(agent.id, other, until, limit.value)
+            .await
+            .map_err(|error| error.at(limit))?;
         self.notices.blocks_changed([agent.id, other]).await
     }
 

@@ -64,7 +64,9 @@ impl<T: Copy + Eq + Hash> RevocationTimes<T> {
     /// Records a poll's results and returns the new ones.
     fn note(&mut self, found: &[(Timestamp, T)], now: Timestamp) -> Vec<T> {
         self.0.retain(|_, at| *at >= now.plus_ms(-2 * LOOK_BACK_MS));
-        let is_new = found.iter().filter(|(at, id)| self.0.insert(*id, *at) != Some(*at));
+        let is_new = found
+            .iter()
+            .filter(|(at, id)| self.0.insert(*id, *at) != Some(*at));
         is_new.map(|(_, id)| *id).collect()
     }
 }
@@ -109,7 +111,9 @@ impl Notices {
         let weak = Arc::downgrade(&notices);
         runtime::spawn(async move {
             while let Some(reading) = readings.recv().await {
-                let Some(notices) = weak.upgrade() else { return };
+                let Some(notices) = weak.upgrade() else {
+                    return;
+                };
                 notices.read(reading).await;
             }
         });
@@ -120,14 +124,20 @@ impl Notices {
     pub fn credentials_ended(&self, credentials: &[CredentialId], reason: &str) -> usize {
         // Revoking a token may cascade to a whole fleet's keys.
         for part in credentials.chunks(ENDED_AT_ONCE) {
-            self.tell(Notice::CredentialsEnded { credentials: part.to_vec(), reason: reason.into() });
+            self.tell(Notice::CredentialsEnded {
+                credentials: part.to_vec(),
+                reason: reason.into(),
+            });
         }
         self.end_credentials(credentials, reason)
     }
 
     /// Closes local connections only, as when another node has revoked the credentials.
     pub fn end_credentials(&self, credentials: &[CredentialId], reason: &str) -> usize {
-        credentials.iter().map(|credential| self.connections.end_credential(*credential, reason)).sum()
+        credentials
+            .iter()
+            .map(|credential| self.connections.end_credential(*credential, reason))
+            .sum()
     }
 
     /// Closes the connections of credentials and agents that another node has ended, in case its notice was lost. The
@@ -138,19 +148,34 @@ impl Notices {
         let is_first = self.online.is_first_of_nodes();
         let mut part = Some((from, None));
         while let Some((at, after)) = part {
-            let found = self.context.store.credentials_ended_since(at, after, ENDED_AT_ONCE).await?;
+            let found = self
+                .context
+                .store
+                .credentials_ended_since(at, after, ENDED_AT_ONCE)
+                .await?;
             let new = self.known_ended.lock().0.note(&found, now);
-            let end = if is_first { Self::credentials_ended } else { Self::end_credentials };
+            let end = if is_first {
+                Self::credentials_ended
+            } else {
+                Self::end_credentials
+            };
             end(self, &new, "credential revoked");
             part = next_part(&found);
         }
         let mut part = Some((from, None));
         while let Some((at, after)) = part {
-            let found = self.context.store.agents_stopped_since(at, after, ENDED_AT_ONCE).await?;
+            let found = self
+                .context
+                .store
+                .agents_stopped_since(at, after, ENDED_AT_ONCE)
+                .await?;
             let new = self.known_ended.lock().1.note(&found, now);
             for agent in new {
                 if is_first {
-                    self.tell(Notice::AgentEnded { agent, reason: "agent stopped".into() });
+                    self.tell(Notice::AgentEnded {
+                        agent,
+                        reason: "agent stopped".into(),
+                    });
                 }
                 self.connections.end_agent(agent, "agent stopped");
             }
@@ -163,7 +188,10 @@ impl Notices {
     pub fn status_changed(&self, agent: &Arc<Agent>) {
         const REASON: &str = "agent stopped";
         if !agent.status.may_connect() {
-            self.tell(Notice::AgentEnded { agent: agent.id, reason: REASON.into() });
+            self.tell(Notice::AgentEnded {
+                agent: agent.id,
+                reason: REASON.into(),
+            });
             self.connections.end_agent(agent.id, REASON);
         }
         self.agent_changed(agent);
@@ -171,7 +199,10 @@ impl Notices {
 
     /// Has every node forget an agent's cached record.
     pub(crate) fn deleted(&self, agent: AgentId) {
-        let notice = Notice::AgentEnded { agent, reason: DELETED.into() };
+        let notice = Notice::AgentEnded {
+            agent,
+            reason: DELETED.into(),
+        };
         self.tell(notice.clone());
         self.receive(notice);
     }
@@ -198,7 +229,9 @@ impl Notices {
 
     /// Propagates an added or removed block to every node.
     pub async fn blocks_changed(&self, agents: [AgentId; 2]) -> Result<(), Refusal> {
-        agents.iter().for_each(|agent| self.addresses.forget(*agent));
+        agents
+            .iter()
+            .for_each(|agent| self.addresses.forget(*agent));
         self.tell(Notice::BlocksChanged { agents });
         self.blocks.changed(agents).await
     }
@@ -225,12 +258,17 @@ impl Notices {
                 self.addresses.forget(*agent);
             }
             Notice::BlocksChanged { agents } => {
-                agents.iter().for_each(|agent| self.addresses.forget(*agent));
+                agents
+                    .iter()
+                    .for_each(|agent| self.addresses.forget(*agent));
             }
             Notice::CredentialsEnded { .. } | Notice::TaskStalled { .. } => {}
         }
         match notice {
-            Notice::CredentialsEnded { credentials, reason } => {
+            Notice::CredentialsEnded {
+                credentials,
+                reason,
+            } => {
                 self.end_credentials(&credentials, &reason);
             }
             Notice::AgentEnded { agent, reason } => {
@@ -255,7 +293,10 @@ impl Notices {
 
     fn tell(&self, notice: Notice) {
         // A lost notice does no harm: a node that was cut off reads everything again when it is back.
-        let _missed = self.context.cluster.send_each(&self.context.cluster.others(), Message::Notice(notice));
+        let _missed = self
+            .context
+            .cluster
+            .send_each(&self.context.cluster.others(), Message::Notice(notice));
     }
 
     fn read_soon(&self, reading: Reading) {

@@ -64,7 +64,10 @@ impl RejectedSocket {
     #[must_use]
     pub fn new(sink: Arc<Sink>, code: CloseCode, reason: &str) -> Arc<Self> {
         sink.close(code, reason);
-        Arc::new(Self { sink, life: PeerLiveness::new(0) })
+        Arc::new(Self {
+            sink,
+            life: PeerLiveness::new(0),
+        })
     }
 }
 
@@ -78,6 +81,9 @@ impl SocketHandler for RejectedSocket {
     }
 
     fn decoder_limits(&self) -> DecoderLimits {
-        DecoderLimits { message_bytes_max: FRAME_BYTES_MAX, fragments_max: 1 }
+        DecoderLimits {
+            message_bytes_max: FRAME_BYTES_MAX,
+            fragments_max: 1,
+        }
     }
 }

@@ -49,7 +49,14 @@ impl Connections {
         protocol: &'static str,
         ended: CancellationToken,
     ) -> Lifetime {
-        self.lifetime(principal, Request { protocol, ended, ends_with_drain: true })
+        self.lifetime(
+            principal,
+            Request {
+                protocol,
+                ended,
+                ends_with_drain: true,
+            },
+        )
     }
 
     /// Registers a request that a draining node lets finish.
@@ -57,13 +64,20 @@ impl Connections {
     pub fn working(self: &Arc<Self>, principal: &Principal, protocol: &'static str) -> Lifetime {
         self.lifetime(
             principal,
-            Request { protocol, ended: CancellationToken::new(), ends_with_drain: false },
+            Request {
+                protocol,
+                ended: CancellationToken::new(),
+                ends_with_drain: false,
+            },
         )
     }
 
     fn lifetime(self: &Arc<Self>, principal: &Principal, request: Request) -> Lifetime {
         let request = Arc::new(request);
         let connection: Arc<dyn Connection> = request.clone();
-        Lifetime { _registered: self.register(principal, Arc::downgrade(&connection)), request }
+        Lifetime {
+            _registered: self.register(principal, Arc::downgrade(&connection)),
+            request,
+        }
     }
 }

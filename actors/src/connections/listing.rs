@@ -22,7 +22,10 @@ pub struct Description {
 impl Description {
     #[must_use]
     pub fn of(protocol: &'static str) -> Self {
-        Self { protocol, ..Self::default() }
+        Self {
+            protocol,
+            ..Self::default()
+        }
     }
 }
 

@@ -83,7 +83,11 @@ pub struct Counts {
 
 impl Counts {
     fn of(&mut self, is_socket: bool) -> &mut usize {
-        if is_socket { &mut self.sockets } else { &mut self.streams }
+        if is_socket {
+            &mut self.sockets
+        } else {
+            &mut self.streams
+        }
     }
 }
 
@@ -102,7 +106,11 @@ const SWEPT_AT_ONCE: usize = 512;
 
 impl Table {
     fn count(&mut self, credential: CredentialId, is_socket: bool) {
-        *self.by_credential.entry(credential).or_default().of(is_socket) += 1;
+        *self
+            .by_credential
+            .entry(credential)
+            .or_default()
+            .of(is_socket) += 1;
     }
 
     fn discount(&mut self, credential: CredentialId, is_socket: bool) {
@@ -157,7 +165,9 @@ pub struct Registered {
 impl Drop for Registered {
     fn drop(&mut self) {
         let mut table = self.connections.table.lock();
-        let Some(entry) = table.entries.try_remove(self.key) else { return };
+        let Some(entry) = table.entries.try_remove(self.key) else {
+            return;
+        };
         table.discount(entry.credential, entry.is_socket);
     }
 }
@@ -172,7 +182,10 @@ pub struct Place {
 impl Drop for Place {
     fn drop(&mut self) {
         if !self.is_taken {
-            self.connections.table.lock().discount(self.credential, true);
+            self.connections
+                .table
+                .lock()
+                .discount(self.credential, true);
         }
     }
 }
@@ -180,7 +193,12 @@ impl Drop for Place {
 impl Connections {
     #[must_use]
     pub fn new(environment: Environment) -> Self {
-        Self { tag: environment.random(), environment, table: Mutex::default(), next: AtomicU64::new(0) }
+        Self {
+            tag: environment.random(),
+            environment,
+            table: Mutex::default(),
+            next: AtomicU64::new(0),
+        }
     }
 
     /// The revocation counter. Read it before authenticating, for [`Principal::as_of`].
@@ -197,7 +215,11 @@ impl Connections {
 
     /// Adds a connection, and closes it at once if its credential or agent was revoked since authentication.
     #[must_use]
-    pub fn register(self: &Arc<Self>, principal: &Principal, connection: Weak<dyn Connection>) -> Registered {
+    pub fn register(
+        self: &Arc<Self>,
+        principal: &Principal,
+        connection: Weak<dyn Connection>,
+    ) -> Registered {
         self.register_in(None, principal, connection)
     }
 
@@ -217,13 +239,18 @@ impl Connections {
             address: principal.address,
             connected_at: self.environment.now(),
             expires_at: principal.expires_at,
-            is_socket: connection.upgrade().is_some_and(|connection| connection.is_socket()),
+            is_socket: connection
+                .upgrade()
+                .is_some_and(|connection| connection.is_socket()),
             connection,
         };
         // Drop a mismatched slot first: its `Drop` locks the table.
         let place = place.filter(|place| place.credential == entry.credential && entry.is_socket);
         let mut table = self.table.lock();
-        let ended = table.has_ended(principal).then(|| entry.connection.upgrade()).flatten();
+        let ended = table
+            .has_ended(principal)
+            .then(|| entry.connection.upgrade())
+            .flatten();
         match place {
             Some(mut place) => place.is_taken = true,
             None => table.count(entry.credential, entry.is_socket),
@@ -233,19 +260,26 @@ impl Connections {
         if let Some(connection) = ended {
             connection.end(CloseCode::Disconnected, "credential ended");
         }
-        Registered { connections: self.clone(), key }
+        Registered {
+            connections: self.clone(),
+            key,
+        }
     }
 
     /// Closes all connections of a credential. Returns their number.
     pub fn end_credential(&self, credential: CredentialId, reason: &str) -> usize {
         self.table.lock().note(Ended::Credential(credential));
-        self.end_where(CloseCode::Disconnected, reason, |entry| entry.credential == credential)
+        self.end_where(CloseCode::Disconnected, reason, |entry| {
+            entry.credential == credential
+        })
     }
 
     /// Closes all connections of an agent. Returns their number.
     pub fn end_agent(&self, agent: AgentId, reason: &str) -> usize {
         self.table.lock().note(Ended::Agent(agent));
-        self.end_where(CloseCode::Disconnected, reason, |entry| entry.agent == Some(agent))
+        self.end_where(CloseCode::Disconnected, reason, |entry| {
+            entry.agent == Some(agent)
+        })
     }
 
     /// Closes idle connections and those with an expired credential.
@@ -257,17 +291,23 @@ impl Connections {
         for first in (0..keys).step_by(SWEPT_AT_ONCE) {
             let table = self.table.lock();
             let entries = (first..first + SWEPT_AT_ONCE).filter_map(|key| table.entries.get(key));
-            let connections: Vec<_> = entries.filter_map(|entry| entry.connection.upgrade()).collect();
+            let connections: Vec<_> = entries
+                .filter_map(|entry| entry.connection.upgrade())
+                .collect();
             drop(table);
-            connections.iter().for_each(|connection| connection.end_if_idle(now_ms));
+            connections
+                .iter()
+                .for_each(|connection| connection.end_if_idle(now_ms));
         }
     }
 
     /// Closes everything but sockets, and returns the sockets to be closed gradually.
     #[must_use]
     pub fn drain(&self, reason: &str) -> Vec<Arc<dyn Connection>> {
-        let (sockets, others): (Vec<_>, Vec<_>) =
-            self.matching(|_| true).into_iter().partition(|connection| connection.is_socket());
+        let (sockets, others): (Vec<_>, Vec<_>) = self
+            .matching(|_| true)
+            .into_iter()
+            .partition(|connection| connection.is_socket());
         for connection in others {
             connection.end(CloseCode::Restart, reason);
         }
@@ -278,18 +318,29 @@ impl Connections {
     #[must_use]
     pub fn place(self: &Arc<Self>, credential: CredentialId, sockets_max: usize) -> Option<Place> {
         let mut table = self.table.lock();
-        let here = table.by_credential.get(&credential).map_or(0, |counts| counts.sockets);
+        let here = table
+            .by_credential
+            .get(&credential)
+            .map_or(0, |counts| counts.sockets);
         if here + table.elsewhere.sum(&credential) >= sockets_max {
             return None;
         }
         table.count(credential, true);
         drop(table);
-        Some(Place { connections: self.clone(), credential, is_taken: false })
+        Some(Place {
+            connections: self.clone(),
+            credential,
+            is_taken: false,
+        })
     }
 
     /// Like [`Self::place`], for small limits: the count reaches all nodes within a second, however low it is.
     #[must_use]
-    pub fn place_among_all(self: &Arc<Self>, credential: CredentialId, sockets_max: usize) -> Option<Place> {
+    pub fn place_among_all(
+        self: &Arc<Self>,
+        credential: CredentialId,
+        sockets_max: usize,
+    ) -> Option<Place> {
         let place = self.place(credential, sockets_max)?;
         self.table.lock().exact.insert(credential);
         Some(place)
@@ -299,7 +350,10 @@ impl Connections {
     #[must_use]
     pub fn count_everywhere(&self, credential: CredentialId) -> usize {
         let table = self.table.lock();
-        let here = table.by_credential.get(&credential).map_or(0, |counts| counts.sockets);
+        let here = table
+            .by_credential
+            .get(&credential)
+            .map_or(0, |counts| counts.sockets);
         here + table.elsewhere.sum(&credential)
     }
 
@@ -310,8 +364,13 @@ impl Connections {
         let many = table.by_credential.iter().filter(|(credential, counts)| {
             counts.sockets >= least.max(1) || counts.sockets > 0 && table.exact.contains(credential)
         });
-        many.map(|(credential, counts)| (*credential, u32::try_from(counts.sockets).unwrap_or(u32::MAX)))
-            .collect()
+        many.map(|(credential, counts)| {
+            (
+                *credential,
+                u32::try_from(counts.sockets).unwrap_or(u32::MAX),
+            )
+        })
+        .collect()
     }
 
     /// Records a peer's socket counts.
@@ -327,7 +386,12 @@ impl Connections {
     /// A credential's connections on this node.
     #[must_use]
     pub fn count(&self, credential: CredentialId) -> Counts {
-        self.table.lock().by_credential.get(&credential).copied().unwrap_or_default()
+        self.table
+            .lock()
+            .by_credential
+            .get(&credential)
+            .copied()
+            .unwrap_or_default()
     }
 
     #[must_use]
@@ -367,7 +431,10 @@ mod tests {
     fn places_are_never_more_than_may_be_and_none_is_lost() {
         let connections = Arc::new(Connections::new(Environment::frozen()));
         let credential = CredentialId::from_bytes([1; 16]);
-        let node = NodeKey { name: "b".into(), incarnation: 1 };
+        let node = NodeKey {
+            name: "b".into(),
+            incarnation: 1,
+        };
         connections.note_elsewhere(&node, false, vec![(credential, 3)]);
         let (send, places) = std::sync::mpsc::sync_channel(64);
         std::thread::scope(|scope| {
@@ -382,7 +449,10 @@ mod tests {
         });
         drop(send);
         let places: Vec<Place> = places.into_iter().collect();
-        assert_eq!((places.len(), connections.count(credential).sockets), (7, 7));
+        assert_eq!(
+            (places.len(), connections.count(credential).sockets),
+            (7, 7)
+        );
         drop(places);
         assert_eq!(connections.count(credential), Counts::default());
         let kept: Vec<Option<Place>> = (0..7).map(|_| connections.place(credential, 10)).collect();

@@ -47,7 +47,12 @@ impl RejoinCache {
     }
 
     /// Records the topics of a closed connection.
-    pub(crate) fn note<'a>(&self, agent: AgentId, topics: impl Iterator<Item = &'a str>, now_ms: u64) {
+    pub(crate) fn note<'a>(
+        &self,
+        agent: AgentId,
+        topics: impl Iterator<Item = &'a str>,
+        now_ms: u64,
+    ) {
         let topics: Topics = topics.map(hash).collect();
         if topics.is_empty() {
             return;
@@ -62,7 +67,9 @@ impl RejoinCache {
     }
 
     pub(crate) fn holds(&self, agent: AgentId, topic: u64, now_ms: u64) -> bool {
-        self.0.with(&agent, |had| had.is_kept(now_ms) && had.topics.contains(&topic)) == Some(true)
+        self.0.with(&agent, |had| {
+            had.is_kept(now_ms) && had.topics.contains(&topic)
+        }) == Some(true)
     }
 }
 
@@ -90,10 +97,17 @@ mod tests {
             (2, "a", 2_000, false),
             (1, "a", KEPT_MS + 1_000, false),
         ] {
-            assert_eq!(left.holds(agent(of), hash(topic), at_ms), known, "{of} {topic} {at_ms}");
+            assert_eq!(
+                left.holds(agent(of), hash(topic), at_ms),
+                known,
+                "{of} {topic} {at_ms}"
+            );
         }
         left.note(agent(1), ["e"].into_iter(), 2 * KEPT_MS);
-        assert!(!left.holds(agent(1), hash("a"), 2 * KEPT_MS), "what is long ago does not come back with it");
+        assert!(
+            !left.holds(agent(1), hash("a"), 2 * KEPT_MS),
+            "what is long ago does not come back with it"
+        );
     }
 
     #[test]
@@ -107,6 +121,10 @@ mod tests {
             left.note(agent(n), ["t"].into_iter(), u64::from(n));
         }
         assert!(left.0.count() <= AGENTS_MAX);
-        assert!(left.holds(agent(u32::try_from(AGENTS_MAX).unwrap() + 9), hash("t"), 70_000));
+        assert!(left.holds(
+            agent(u32::try_from(AGENTS_MAX).unwrap() + 9),
+            hash("t"),
+            70_000
+        ));
     }
 }

@@ -73,8 +73,11 @@ impl Conversations {
         static LISTENERS: AtomicU64 = AtomicU64::new(0);
         let (sender, announcements) = mpsc::channel(WAITING_MAX);
         let number = LISTENERS.fetch_add(1, Ordering::Relaxed);
-        let subscription =
-            self.context.pubsub.listen(conversation_topic(id), number, Arc::new(Forwarder(sender))).await;
+        let subscription = self
+            .context
+            .pubsub
+            .listen(conversation_topic(id), number, Arc::new(Forwarder(sender)))
+            .await;
         let found = self.store().conversation(id).await?;
         let newest = found.as_ref().map_or(0, |found| found.version);
         let version = after.unwrap_or(newest);
@@ -141,7 +144,11 @@ impl Follower {
             }
             match self.missed.pop_first() {
                 Some((version, Missed::Update(data))) => {
-                    return Ok(ConversationEvent { name: UPDATED, version, data });
+                    return Ok(ConversationEvent {
+                        name: UPDATED,
+                        version,
+                        data,
+                    });
                 }
                 Some((version, Missed::Turn(task))) => {
                     return Ok(turn_event(version, &self.turn(task).await?));
@@ -150,7 +157,10 @@ impl Follower {
                 None => {
                     if let Some(change) = self.next_announced().await? {
                         self.version = change.version;
-                        return Ok(turn_event(self.version, &self.turn(change.task).await?.as_of(change)));
+                        return Ok(turn_event(
+                            self.version,
+                            &self.turn(change.task).await?.as_of(change),
+                        ));
                     }
                 }
             }
@@ -165,7 +175,9 @@ impl Follower {
             Ok(Some(Announcement::Changed)) | Err(_) => None,
             Ok(None) => return Err(StoreError::Unavailable("the subscription has ended".into())),
         };
-        self.is_behind = change.as_ref().is_none_or(|change| change.version > self.version + 1);
+        self.is_behind = change
+            .as_ref()
+            .is_none_or(|change| change.version > self.version + 1);
         Ok(change.filter(|change| change.version == self.version + 1))
     }
 
@@ -188,8 +200,11 @@ impl Follower {
             DeviceCopy::Restored => {
                 self.version = conversation.version;
                 let data = Json::of(&conversation.view());
-                self.reset =
-                    Some(ConversationEvent { name: RESET, version: self.version, data: data.clone() });
+                self.reset = Some(ConversationEvent {
+                    name: RESET,
+                    version: self.version,
+                    data: data.clone(),
+                });
                 // Pages that know no reset load a conversation again when it is updated.
                 self.missed.insert(self.version, Missed::Update(data));
                 return Ok(());
@@ -197,17 +212,28 @@ impl Follower {
             DeviceCopy::Valid if conversation.version == self.version => return Ok(()),
             DeviceCopy::Valid => {}
         }
-        let mut turns = store.turns_changed(self.id, self.version, TURNS_AT_ONCE).await?;
+        let mut turns = store
+            .turns_changed(self.id, self.version, TURNS_AT_ONCE)
+            .await?;
         self.is_behind = turns.len() == TURNS_AT_ONCE;
         let upto = turns
             .last()
             .filter(|_| self.is_behind)
-            .map_or(conversation.version, |last| last.version.min(conversation.version));
+            .map_or(conversation.version, |last| {
+                last.version.min(conversation.version)
+            });
         // Later changes are announced.
         turns.retain(|turn| turn.version <= upto);
-        self.missed.extend(turns.into_iter().map(|turn| (turn.version, Missed::Turn(turn.position.task))));
+        self.missed.extend(
+            turns
+                .into_iter()
+                .map(|turn| (turn.version, Missed::Turn(turn.position.task))),
+        );
         if (self.version + 1..=upto).contains(&conversation.patched_version) {
-            self.missed.insert(conversation.patched_version, Missed::Update(Json::of(&conversation.view())));
+            self.missed.insert(
+                conversation.patched_version,
+                Missed::Update(Json::of(&conversation.view())),
+            );
         }
         self.version = upto;
         Ok(())
@@ -215,13 +241,25 @@ impl Follower {
 
     async fn turn(&self, task: TaskId) -> StoreResult<TurnView> {
         let stored = self.conversations.stored_turn(self.id, task, false).await?;
-        let task = if self.is_end_user { without_backend_fields(stored.task) } else { stored.task };
-        let presented =
-            self.conversations.files.present_turn(TurnView::of(&task, stored.siblings), self.form);
-        Box::pin(presented).await.map_err(|refusal| StoreError::Unavailable(refusal.sentence().into()))
+        let task = if self.is_end_user {
+            without_backend_fields(stored.task)
+        } else {
+            stored.task
+        };
+        let presented = self
+            .conversations
+            .files
+            .present_turn(TurnView::of(&task, stored.siblings), self.form);
+        Box::pin(presented)
+            .await
+            .map_err(|refusal| StoreError::Unavailable(refusal.sentence().into()))
     }
 }
 
 fn turn_event(version: u64, turn: &TurnView) -> ConversationEvent {
-    ConversationEvent { name: TURN, version, data: Json::of(turn) }
+    ConversationEvent {
+        name: TURN,
+        version,
+        data: Json::of(turn),
+    }
 }

@@ -38,7 +38,11 @@ impl HistoryParams {
     #[must_use]
     pub fn page(&self, limits: &Limits) -> PageRequest {
         PageRequest {
-            limit: self.limit.unwrap_or(Self::TURNS).min(limits.page_items_max).max(1),
+            limit: self
+                .limit
+                .unwrap_or(Self::TURNS)
+                .min(limits.page_items_max)
+                .max(1),
             after: self.cursor.map(|task| *task.as_bytes()),
         }
     }
@@ -53,7 +57,10 @@ pub struct HistoryPage {
 
 impl From<Page<TurnView>> for HistoryPage {
     fn from(page: Page<TurnView>) -> Self {
-        Self { turns: page.items, cursor: page.next.map(TaskId::from_bytes) }
+        Self {
+            turns: page.items,
+            cursor: page.next.map(TaskId::from_bytes),
+        }
     }
 }
 
@@ -68,8 +75,16 @@ impl Conversations {
     ) -> Result<Page<TurnView>, Refusal> {
         let head = self.get(id).await?.head.map(|head| head.task);
         // A cursor stays valid when the head moves to another branch.
-        let task = task.or(page.after.map(TaskId::from_bytes)).or(head).ok_or(ErrorCode::NotFound)?;
-        self.views(requester, self.path(id, task, Window::default(), page).await?, None).await
+        let task = task
+            .or(page.after.map(TaskId::from_bytes))
+            .or(head)
+            .ok_or(ErrorCode::NotFound)?;
+        self.views(
+            requester,
+            self.path(id, task, Window::default(), page).await?,
+            None,
+        )
+        .await
     }
 
     /// The history of any task, for its parties and for whoever may replay it. While the task is open, its own parts are
@@ -86,18 +101,32 @@ impl Conversations {
             Some(conversation) => self.path(conversation, id, window, page).await?,
             None if window.after.is_some() => return Err(Window::not_on_path()),
             None => {
-                let alone =
-                    StoredTurn { task: self.context.store.task(id).await?, siblings: vec![id], folded: None };
-                Page { items: vec![alone], total: 1, next: None }
+                let alone = StoredTurn {
+                    task: self.context.store.task(id).await?,
+                    siblings: vec![id],
+                    folded: None,
+                };
+                Page {
+                    items: vec![alone],
+                    total: 1,
+                    next: None,
+                }
             }
         };
         let mut page = self.views(requester, stored, Some(id)).await?;
         let is_last_page = page.next.is_none();
-        if let Some(oldest) = page.items.first_mut().filter(|oldest| oldest.previous_task_id.is_some())
+        if let Some(oldest) = page
+            .items
+            .first_mut()
+            .filter(|oldest| oldest.previous_task_id.is_some())
             && is_last_page
             && window.repeats_system_messages()
         {
-            let first = self.context.store.task(self.store().first_turn(oldest.id).await?).await?;
+            let first = self
+                .context
+                .store
+                .task(self.store().first_turn(oldest.id).await?)
+                .await?;
             let context = TurnInput::of_task(&requester.shown_task(first)).context;
             oldest.context = context.as_ref().and_then(system_messages);
         }
@@ -105,8 +134,15 @@ impl Conversations {
     }
 
     /// A page of history with its files in a form for clients. Inline files may end it early.
-    pub async fn present(&self, stored: Page<TurnView>, form: FileForm) -> Result<Page<TurnView>, Refusal> {
-        let mut page = Page { items: Vec::new(), ..stored };
+    pub async fn present(
+        &self,
+        stored: Page<TurnView>,
+        form: FileForm,
+    ) -> Result<Page<TurnView>, Refusal> {
+        let mut page = Page {
+            items: Vec::new(),
+            ..stored
+        };
         let mut bytes = 0;
         for turn in stored.items.into_iter().rev() {
             let turn = Box::pin(self.files.present_turn(turn, form)).await?;
@@ -129,10 +165,19 @@ impl Conversations {
     pub(crate) async fn view_of(&self, task: &Task) -> Result<Option<TurnView>, Refusal> {
         let stored = match task.turn_of() {
             Some(conversation) => self.stored_turn(conversation, task.id, true).await?,
-            None => StoredTurn { task: task.without_input(), siblings: Vec::new(), folded: None },
+            None => StoredTurn {
+                task: task.without_input(),
+                siblings: Vec::new(),
+                folded: None,
+            },
         };
         match self.view(stored, false).await {
-            Err(refusal) if matches!(refusal.code, ErrorCode::StreamTooLarge | ErrorCode::ChunksLost) => {
+            Err(refusal)
+                if matches!(
+                    refusal.code,
+                    ErrorCode::StreamTooLarge | ErrorCode::ChunksLost
+                ) =>
+            {
                 Ok(None)
             }
             view => view.map(Some),
@@ -149,17 +194,33 @@ impl Conversations {
         if is_whole {
             return Ok(Output::ended(fold, ending));
         }
-        let stored = Box::pin(self.parts_of(task)).await?.and_then(|parts| parts.parse().ok());
+        let stored = Box::pin(self.parts_of(task))
+            .await?
+            .and_then(|parts| parts.parse().ok());
         Ok(Output::Ended(numbered(stored.unwrap_or_default()), ending))
     }
 
     /// The turns before a task, oldest first, as far as they fit the bytes of one page.
-    pub async fn turns_before(&self, requester: Requester<'_>, task: &Task) -> Result<Vec<Turn>, Refusal> {
+    pub async fn turns_before(
+        &self,
+        requester: Requester<'_>,
+        task: &Task,
+    ) -> Result<Vec<Turn>, Refusal> {
         let previous = task.queue.as_ref().and_then(|record| record.links.previous);
-        let Some((conversation, previous)) = task.turn_of().zip(previous) else { return Ok(Vec::new()) };
-        let page = PageRequest { limit: SNAPSHOT_TURNS_MAX, after: None };
+        let Some((conversation, previous)) = task.turn_of().zip(previous) else {
+            return Ok(Vec::new());
+        };
+        let page = PageRequest {
+            limit: SNAPSHOT_TURNS_MAX,
+            after: None,
+        };
         let views = self
-            .views(requester, self.path(conversation, previous, Window::default(), page).await?, None)
+            .views(
+                requester,
+                self.path(conversation, previous, Window::default(), page)
+                    .await?,
+                None,
+            )
             .await?;
         Ok(views.items.into_iter().map(Turn::from).collect())
     }
@@ -174,7 +235,14 @@ impl Conversations {
         let bytes_max = self.context.limits.history_page_bytes_max;
         match self
             .store()
-            .history(HistoryRequest { conversation, task, window, page, bytes_max, with_parts: true })
+            .history(HistoryRequest {
+                conversation,
+                task,
+                window,
+                page,
+                bytes_max,
+                with_parts: true,
+            })
             .await
         {
             Err(StoreError::NotFound) if page.after.is_some() => Err(Refusal::field(
@@ -198,11 +266,19 @@ impl Conversations {
             conversation,
             task,
             window: Window::default(),
-            page: PageRequest { limit: 1, after: None },
+            page: PageRequest {
+                limit: 1,
+                after: None,
+            },
             bytes_max: 0,
             with_parts,
         };
-        self.store().history(request).await?.items.pop().ok_or(StoreError::NotFound)
+        self.store()
+            .history(request)
+            .await?
+            .items
+            .pop()
+            .ok_or(StoreError::NotFound)
     }
 
     async fn views(
@@ -211,12 +287,23 @@ impl Conversations {
         stored: Page<StoredTurn>,
         own: Option<TaskId>,
     ) -> Result<Page<TurnView>, Refusal> {
-        let mut page = Page { items: Vec::new(), total: stored.total, next: stored.next };
+        let mut page = Page {
+            items: Vec::new(),
+            total: stored.total,
+            next: stored.next,
+        };
         let mut bytes = 0;
         for turn in stored.items {
             let is_own = Some(turn.task.id) == own;
-            let view =
-                self.view(StoredTurn { task: requester.shown_task(turn.task), ..turn }, is_own).await?;
+            let view = self
+                .view(
+                    StoredTurn {
+                        task: requester.shown_task(turn.task),
+                        ..turn
+                    },
+                    is_own,
+                )
+                .await?;
             // The store could not count the size of the turns that were not folded yet.
             bytes += view.bytes();
             if bytes > self.context.limits.history_page_bytes_max && !page.items.is_empty() {
@@ -229,7 +316,11 @@ impl Conversations {
         Ok(page)
     }
 
-    pub(super) async fn view(&self, turn: StoredTurn, kept_only: bool) -> Result<TurnView, Refusal> {
+    pub(super) async fn view(
+        &self,
+        turn: StoredTurn,
+        kept_only: bool,
+    ) -> Result<TurnView, Refusal> {
         let folded = match turn.folded {
             Some(folded) => folded,
             None => Box::pin(self.fold(&turn.task, kept_only)).await?,
@@ -249,23 +340,31 @@ impl Conversations {
     async fn fold(&self, task: &Task, kept_only: bool) -> Result<Folded, Refusal> {
         let (fold, is_whole) = self.fold_all(task, Fold::default()).await?;
         match (task.status.is_final(), task.turn_of()) {
-            (false, _) if kept_only => {
-                Ok(Folded { last_seq: fold.keep_seq, parts: Json::of(&fold.into_kept()) })
-            }
-            (false, _) => Ok(Folded { last_seq: fold.last_seq, parts: Json::of(&fold.into_parts()) }),
+            (false, _) if kept_only => Ok(Folded {
+                last_seq: fold.keep_seq,
+                parts: Json::of(&fold.into_kept()),
+            }),
+            (false, _) => Ok(Folded {
+                last_seq: fold.last_seq,
+                parts: Json::of(&fold.into_parts()),
+            }),
             (true, None) if is_whole || task.parent().is_none() => Ok(Folded::of_ended(fold, task)),
-            (true, None) => {
-                Ok(self.store().kept_fold(task.id).await?.unwrap_or_else(|| Folded::of_ended(fold, task)))
-            }
+            (true, None) => Ok(self
+                .store()
+                .kept_fold(task.id)
+                .await?
+                .unwrap_or_else(|| Folded::of_ended(fold, task))),
             (true, Some(_)) if is_whole => {
                 let folded = Folded::of_ended(fold, task);
                 self.store().save_fold(task.id, folded.clone()).await?;
                 Ok(folded)
             }
             // The turn's chunks have just expired, and were folded before that.
-            (true, Some(conversation)) => {
-                Ok(self.stored_turn(conversation, task.id, true).await?.folded.ok_or(ErrorCode::NotFound)?)
-            }
+            (true, Some(conversation)) => Ok(self
+                .stored_turn(conversation, task.id, true)
+                .await?
+                .folded
+                .ok_or(ErrorCode::NotFound)?),
         }
     }
 }

@@ -32,8 +32,16 @@ pub struct ListRequest {
 impl Conversations {
     pub async fn list(&self, request: ListRequest) -> StoreResult<Page<Conversation>> {
         match request.search {
-            Some(search) => self.store().search_conversations(request.owner, search, request.page).await,
-            None => self.store().conversations(request.owner, request.page).await,
+            Some(search) => {
+                self.store()
+                    .search_conversations(request.owner, search, request.page)
+                    .await
+            }
+            None => {
+                self.store()
+                    .conversations(request.owner, request.page)
+                    .await
+            }
         }
     }
 
@@ -45,9 +53,15 @@ impl Conversations {
         deadline: impl Future<Output = ()>,
     ) -> StoreResult<Page<Conversation>> {
         static LISTENERS: AtomicU64 = AtomicU64::new(0);
-        let (changed, number) = (Arc::new(Changed(Notify::new())), LISTENERS.fetch_add(1, Ordering::Relaxed));
-        let _subscription =
-            self.context.pubsub.listen(list_topic(&request.owner), number, changed.clone()).await;
+        let (changed, number) = (
+            Arc::new(Changed(Notify::new())),
+            LISTENERS.fetch_add(1, Ordering::Relaxed),
+        );
+        let _subscription = self
+            .context
+            .pubsub
+            .listen(list_topic(&request.owner), number, changed.clone())
+            .await;
         let mut deadline = std::pin::pin!(deadline);
         loop {
             let page = self.list(request.clone()).await?;

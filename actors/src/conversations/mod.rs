@@ -77,13 +77,24 @@ impl Conversations {
     }
 
     pub async fn get(&self, id: ConversationId) -> Result<Conversation, Refusal> {
-        Ok(self.store().conversation(id).await?.ok_or(ErrorCode::NotFound)?)
+        Ok(self
+            .store()
+            .conversation(id)
+            .await?
+            .ok_or(ErrorCode::NotFound)?)
     }
 
-    pub async fn patch(&self, id: ConversationId, patch: ConversationPatch) -> Result<Conversation, Refusal> {
+    pub async fn patch(
+        &self,
+        id: ConversationId,
+        patch: ConversationPatch,
+    ) -> Result<Conversation, Refusal> {
         let context = &self.context;
         patch.check(&context.limits)?;
-        let patched = self.store().patch_conversation(id, patch, context.environment.now()).await??;
+        let patched = self
+            .store()
+            .patch_conversation(id, patch, context.environment.now())
+            .await??;
         notify_changed(&context.pubsub, id, UPDATED);
         notify_list_changed(&context.pubsub, &patched.owner);
         Ok(patched)
@@ -92,14 +103,25 @@ impl Conversations {
     /// Cancels the open turns, and returns them. A held instruction stays, since nobody has seen it begin.
     pub async fn stop(&self, id: ConversationId) -> Result<Vec<TaskId>, Refusal> {
         let conversation = self.get(id).await?;
-        self.cancel_all(self.visible_turns(conversation.open).await?, Some(conversation.owner.client)).await
+        self.cancel_all(
+            self.visible_turns(conversation.open).await?,
+            Some(conversation.owner.client),
+        )
+        .await
     }
 
     /// The open turns without the held instructions, of which a page shows nothing.
     async fn visible_turns(&self, open: Vec<TaskId>) -> StoreResult<Vec<TaskId>> {
         let mut visible = Vec::new();
         for turn in open {
-            if visible.is_empty() || !self.context.store.task_without_input(turn).await?.is_instruction() {
+            if visible.is_empty()
+                || !self
+                    .context
+                    .store
+                    .task_without_input(turn)
+                    .await?
+                    .is_instruction()
+            {
                 visible.push(turn);
             }
         }
@@ -118,10 +140,17 @@ impl Conversations {
     }
 
     /// Returns those that had not ended meanwhile.
-    async fn cancel_all(&self, tasks: Vec<TaskId>, by: Option<AgentId>) -> Result<Vec<TaskId>, Refusal> {
+    async fn cancel_all(
+        &self,
+        tasks: Vec<TaskId>,
+        by: Option<AgentId>,
+    ) -> Result<Vec<TaskId>, Refusal> {
         // Newest first, or the end of one turn would start the next.
-        let events =
-            tasks.iter().rev().map(|task| (*task, Event::End(Ending::cancelled(None), by))).collect();
+        let events = tasks
+            .iter()
+            .rev()
+            .map(|task| (*task, Event::End(Ending::cancelled(None), by)))
+            .collect();
         let mut cancelled = Vec::new();
         for answer in self.queues.calls.apply_all(events).await.into_iter().rev() {
             match answer {
@@ -135,7 +164,10 @@ impl Conversations {
 
     /// Stops a conversation, and erases its schedules and the content of its turns and their descendants.
     pub async fn delete(&self, id: ConversationId) -> Result<(), Refusal> {
-        let delete_schedules = || self.store().delete_schedules(ScheduleSelection::InConversation(id));
+        let delete_schedules = || {
+            self.store()
+                .delete_schedules(ScheduleSelection::InConversation(id))
+        };
         let had_schedules = delete_schedules().await? > 0;
         match self.delete_rows(id).await {
             // Its first turn was still to come.
@@ -157,8 +189,16 @@ impl Conversations {
 
     /// Takes an ended turn out of its conversation; removing the last turn deletes the conversation. If any turns are
     /// open, removes nothing and returns them.
-    pub(crate) async fn remove_turn(&self, id: ConversationId, task: TaskId) -> Result<Vec<TaskId>, Refusal> {
-        match self.store().remove_turn(id, task, self.context.environment.now()).await? {
+    pub(crate) async fn remove_turn(
+        &self,
+        id: ConversationId,
+        task: TaskId,
+    ) -> Result<Vec<TaskId>, Refusal> {
+        match self
+            .store()
+            .remove_turn(id, task, self.context.environment.now())
+            .await?
+        {
             TurnRemoval::Removed => notify_changed(&self.context.pubsub, id, UPDATED),
             TurnRemoval::WasLast => self.delete(id).await?,
             TurnRemoval::Busy(open) => return Ok(open),
@@ -168,8 +208,14 @@ impl Conversations {
 
     async fn erase(&self, deleted: Vec<Conversation>, locks: Locks) -> Result<(), Refusal> {
         let ids: Vec<ConversationId> = deleted.iter().map(|conversation| conversation.id).collect();
-        let clients = deleted.iter().map(|conversation| conversation.owner.client).collect();
-        for Conversation { id, owner, open, .. } in deleted {
+        let clients = deleted
+            .iter()
+            .map(|conversation| conversation.owner.client)
+            .collect();
+        for Conversation {
+            id, owner, open, ..
+        } in deleted
+        {
             notify_changed(&self.context.pubsub, id, events::DELETED);
             notify_list_changed(&self.context.pubsub, &owner);
             self.cancel_all(open, None).await?;
@@ -187,19 +233,29 @@ impl Conversations {
     /// Deletes expired conversations, and finishes the deletions of nodes that have died.
     pub async fn purge(&self, stop: &CancellationToken) -> Result<(), Refusal> {
         let now = self.context.environment.now();
-        let kept_ms =
-            i64::try_from(self.settings.retention_ms).ok().filter(|ms| (1..now.unix_ms()).contains(ms));
+        let kept_ms = i64::try_from(self.settings.retention_ms)
+            .ok()
+            .filter(|ms| (1..now.unix_ms()).contains(ms));
         let idle_since = kept_ms.map(|ms| now.plus_ms(-ms)).unwrap_or_default();
         let run = self.context.expiry.begin(Expiry::Conversations);
         let mut previous = Vec::new();
         while !stop.is_cancelled() {
-            let due = self.store().conversations_to_delete(idle_since, EXPIRED_MAX).await?;
+            let due = self
+                .store()
+                .conversations_to_delete(idle_since, EXPIRED_MAX)
+                .await?;
             // The same conversations come again if they are locked.
             if due.is_empty() || due == previous {
                 break;
             }
             previous.clone_from(&due);
-            self.erase(self.store().delete_idle_conversations(due, idle_since).await?, Locks::Skip).await?;
+            self.erase(
+                self.store()
+                    .delete_idle_conversations(due, idle_since)
+                    .await?,
+                Locks::Skip,
+            )
+            .await?;
         }
         run.end();
         Ok(())

@@ -16,7 +16,9 @@ impl Conversations {
         id: ConversationId,
         names: impl IntoIterator<Item = TurnName>,
     ) -> StoreResult<Option<TurnEntry>> {
-        self.store().find_turn(id, names.into_iter().collect()).await
+        self.store()
+            .find_turn(id, names.into_iter().collect())
+            .await
     }
 
     /// The oldest open turn, or else the head.
@@ -26,7 +28,11 @@ impl Conversations {
     }
 
     /// The request for a chat client's new turn. It replaces the turn that has its message's id, or else follows the head.
-    pub async fn place(&self, id: ConversationId, new: LastMessage) -> Result<TurnRequest, Refusal> {
+    pub async fn place(
+        &self,
+        id: ConversationId,
+        new: LastMessage,
+    ) -> Result<TurnRequest, Refusal> {
         let conversation = self.store().conversation(id).await?;
         let mut replaced = None;
         let mut if_busy = IfBusy::Interrupt;
@@ -37,7 +43,11 @@ impl Conversations {
             }
         }
         let previous = replaced.as_ref().map(|turn| turn.previous);
-        let context = if conversation.is_none() || previous == Some(None) { new.context()? } else { None };
+        let context = if conversation.is_none() || previous == Some(None) {
+            new.context()?
+        } else {
+            None
+        };
         let mut request = new.request;
         request.previous_task_id = previous;
         request.replaced = replaced.map(|turn| turn.position.task);
@@ -49,13 +59,21 @@ impl Conversations {
     /// People press stop, which only closes the connection, and type again. So a new message stops the running turn,
     /// unless that turn is with the app's staff, or the page lacks the newest turn.
     async fn must_wait(&self, conversation: &Conversation, new: &LastMessage) -> StoreResult<bool> {
-        let Some(running) = conversation.open.first() else { return Ok(false) };
+        let Some(running) = conversation.open.first() else {
+            return Ok(false);
+        };
         let record = self.context.store.task_without_input(*running).await?.queue;
         if record.is_some_and(|record| record.waits.involves_owner()) {
             return Ok(true);
         }
-        let shown = self.find_turn(conversation.id, new.same.iter().chain(&new.earlier).cloned()).await?;
+        let shown = self
+            .find_turn(
+                conversation.id,
+                new.same.iter().chain(&new.earlier).cloned(),
+            )
+            .await?;
         let Some(shown) = shown else { return Ok(false) };
-        Ok(self.visible_turns(conversation.open.clone()).await?.last() != Some(&shown.position.task))
+        Ok(self.visible_turns(conversation.open.clone()).await?.last()
+            != Some(&shown.position.task))
     }
 }

@@ -17,33 +17,61 @@ use crate::tasks::access::Sender;
 const LISTED_MAX: usize = 100;
 
 const fn search_in(audience: QueueAudience) -> CapabilitySearch {
-    CapabilitySearch { client: NOBODY, audience, only: None, limit: LISTED_MAX }
+    CapabilitySearch {
+        client: NOBODY,
+        audience,
+        only: None,
+        limit: LISTED_MAX,
+    }
 }
 
 impl Conversations {
-    pub async fn set_input_schemas(&self, agent: &Agent, changes: SchemaChanges) -> Result<(), Refusal> {
+    pub async fn set_input_schemas(
+        &self,
+        agent: &Agent,
+        changes: SchemaChanges,
+    ) -> Result<(), Refusal> {
         let context = &self.context;
-        let stored = self.store().input_schemas(search_in(QueueAudience::Provider(agent.id)), false).await?;
+        let stored = self
+            .store()
+            .input_schemas(search_in(QueueAudience::Provider(agent.id)), false)
+            .await?;
         let growth = |(capability, schema): (&String, &Option<Json>)| {
-            let old = stored.iter().find(|old| is_same(&old.capability, capability));
-            schema.as_ref()?.as_bytes().len().checked_sub(old.map_or(0, |old| old.schema.as_bytes().len()))
+            let old = stored
+                .iter()
+                .find(|old| is_same(&old.capability, capability));
+            schema
+                .as_ref()?
+                .as_bytes()
+                .len()
+                .checked_sub(old.map_or(0, |old| old.schema.as_bytes().len()))
         };
         let bytes: usize = changes.iter().filter_map(growth).sum();
         // A worker with the same schemas must be able to start even if its owner is at the quota.
         if bytes > 0 {
             context.quotas.admit(agent.owner, bytes).await?;
         }
-        Ok(self.store().set_input_schemas(agent.id, changes, context.environment.now()).await?)
+        Ok(self
+            .store()
+            .set_input_schemas(agent.id, changes, context.environment.now())
+            .await?)
     }
 
     /// The schema for a sender's task to this target.
-    pub async fn input_schema(&self, sender: Sender<'_>, target: &Target) -> Result<Option<Json>, Refusal> {
+    pub async fn input_schema(
+        &self,
+        sender: Sender<'_>,
+        target: &Target,
+    ) -> Result<Option<Json>, Refusal> {
         sender.task_for(target)?;
         let found = match (target, sender.search()) {
             (Target::Agent(agent), _) => {
-                self.input_schema_of_agent(&self.admission.provider(sender.agent(), *agent).await?).await?
+                self.input_schema_of_agent(&self.admission.provider(sender.agent(), *agent).await?)
+                    .await?
             }
-            (Target::Capability(capability), Some(search)) => self.find_schema(search, capability).await?,
+            (Target::Capability(capability), Some(search)) => {
+                self.find_schema(search, capability).await?
+            }
             (Target::Capability(_), None) => None,
         };
         Ok(found.map(|found| found.schema))
@@ -51,12 +79,18 @@ impl Conversations {
 
     /// That of its first capability, which a door's task to the agent has.
     pub async fn input_schema_of_agent(&self, agent: &Agent) -> StoreResult<Option<InputSchema>> {
-        let Some(capability) = agent.capabilities.first() else { return Ok(None) };
-        self.find_schema(search_in(QueueAudience::Provider(agent.id)), capability).await
+        let Some(capability) = agent.capabilities.first() else {
+            return Ok(None);
+        };
+        self.find_schema(search_in(QueueAudience::Provider(agent.id)), capability)
+            .await
     }
 
     /// One for each capability of a user's agents, or of all agents.
-    pub async fn input_schemas_of_user(&self, user: Option<UserId>) -> StoreResult<Vec<InputSchema>> {
+    pub async fn input_schemas_of_user(
+        &self,
+        user: Option<UserId>,
+    ) -> StoreResult<Vec<InputSchema>> {
         let search = search_in(user.map_or(QueueAudience::Anybody, QueueAudience::Owner));
         self.store().input_schemas(search, user.is_none()).await
     }
@@ -69,7 +103,11 @@ impl Conversations {
         if check_capabilities(&[capability.to_owned()], &self.context.limits).is_err() {
             return Ok(None);
         }
-        let search = CapabilitySearch { only: Some(normalized(capability)), limit: 1, ..search };
+        let search = CapabilitySearch {
+            only: Some(normalized(capability)),
+            limit: 1,
+            ..search
+        };
         Ok(self.store().input_schemas(search, false).await?.pop())
     }
 }

@@ -62,7 +62,15 @@ impl Conversations {
     ) -> Result<(TurnView, bool), Refusal> {
         let sender = Sender::Agent(client);
         let (turn, _) = self.new_turn(sender, name, request, chain).await?;
-        self.add(sender, NewTurn { poster: Some(poster), cannot_be_resent: true, ..turn }).await
+        self.add(
+            sender,
+            NewTurn {
+                poster: Some(poster),
+                cannot_be_resent: true,
+                ..turn
+            },
+        )
+        .await
     }
 
     async fn add(&self, sender: Sender<'_>, turn: NewTurn) -> Result<(TurnView, bool), Refusal> {
@@ -74,41 +82,87 @@ impl Conversations {
                 if matches!(sender, Sender::EndUser(_)) {
                     stored.task = without_backend_fields(stored.task);
                 }
-                Ok((TurnView { existed: true, ..self.view(stored, false).await? }, false))
+                Ok((
+                    TurnView {
+                        existed: true,
+                        ..self.view(stored, false).await?
+                    },
+                    false,
+                ))
             }
-            (Placed::Added { may_have_siblings, superseded }, task) => {
+            (
+                Placed::Added {
+                    may_have_siblings,
+                    superseded,
+                },
+                task,
+            ) => {
                 let task = task.ok_or(ErrorCode::Internal)?;
                 queues
                     .calls
-                    .apply_all(superseded.into_iter().map(|task| (task, Event::Tick)).collect())
+                    .apply_all(
+                        superseded
+                            .into_iter()
+                            .map(|task| (task, Event::Tick))
+                            .collect(),
+                    )
                     .await;
                 let siblings = if may_have_siblings {
                     self.stored_turn(id, task.id, false).await?.siblings
                 } else {
                     vec![task.id]
                 };
-                let nothing = Folded { parts: Json::of::<[(); 0]>(&[]), last_seq: 0 };
-                let shown = sender.end_user().map(|_| without_backend_fields(Task::clone(&task)));
-                Ok((TurnView::of(shown.as_ref().unwrap_or(&task), siblings).with_parts(nothing), true))
+                let nothing = Folded {
+                    parts: Json::of::<[(); 0]>(&[]),
+                    last_seq: 0,
+                };
+                let shown = sender
+                    .end_user()
+                    .map(|_| without_backend_fields(Task::clone(&task)));
+                Ok((
+                    TurnView::of(shown.as_ref().unwrap_or(&task), siblings).with_parts(nothing),
+                    true,
+                ))
             }
         }
     }
 
     /// Makes a task with the input of a turn, but in no conversation.
-    pub async fn send_alone(&self, sender: Sender<'_>, request: &TurnRequest) -> Result<Task, Refusal> {
+    pub async fn send_alone(
+        &self,
+        sender: Sender<'_>,
+        request: &TurnRequest,
+    ) -> Result<Task, Refusal> {
         self.context.upgrades.require(Feature::Waits).await?;
         let (input, _) = request.read(sender.end_user().is_none(), &self.context.limits)?;
-        let links = Links { has_message: true, ..Links::default() };
-        let mut task = self.build(sender, self.task_request(sender, request).await?, input, links).await?;
+        let links = Links {
+            has_message: true,
+            ..Links::default()
+        };
+        let mut task = self
+            .build(
+                sender,
+                self.task_request(sender, request).await?,
+                input,
+                links,
+            )
+            .await?;
         if let Some(record) = &mut task.queue {
-            record.set_options_source(sender.end_user().map(|_| Respondent::Client), request.is_forwarded);
+            record.set_options_source(
+                sender.end_user().map(|_| Respondent::Client),
+                request.is_forwarded,
+            );
         }
         let _admitted = self.admit_end_user(sender, &task).await?;
         self.submitter.submit(task.into()).await
     }
 
     /// The request for a turn's task, before it has inherited a target.
-    async fn task_request(&self, sender: Sender<'_>, request: &TurnRequest) -> Result<TaskRequest, Refusal> {
+    async fn task_request(
+        &self,
+        sender: Sender<'_>,
+        request: &TurnRequest,
+    ) -> Result<TaskRequest, Refusal> {
         let task = sender.task(request)?;
         if let Some((user, provider)) = sender.end_user().zip(task.provider_agent_id)
             && !task.capability.is_empty()
@@ -116,16 +170,35 @@ impl Conversations {
             user.check_target(&task)?;
             user.check_capability(
                 &task.capability,
-                &self.admission.provider(sender.agent(), provider).await?.capabilities,
+                &self
+                    .admission
+                    .provider(sender.agent(), provider)
+                    .await?
+                    .capabilities,
             )?;
         }
         Ok(task)
     }
 
-    async fn admit_end_user(&self, sender: Sender<'_>, task: &Task) -> Result<Option<Admitted>, Refusal> {
-        let Sender::EndUser(user) = sender else { return Ok(None) };
+    async fn admit_end_user(
+        &self,
+        sender: Sender<'_>,
+        task: &Task,
+    ) -> Result<Option<Admitted>, Refusal> {
+        let Sender::EndUser(user) = sender else {
+            return Ok(None);
+        };
         let bytes = (RECORD_BYTES + task.input_bytes()) as u64;
-        self.end_user_shares.admit(user, EndUserUsage { bytes, open_turns: 1 }).await.map(Some)
+        self.end_user_shares
+            .admit(
+                user,
+                EndUserUsage {
+                    bytes,
+                    open_turns: 1,
+                },
+            )
+            .await
+            .map(Some)
     }
 
     async fn build(
@@ -137,17 +210,34 @@ impl Conversations {
     ) -> Result<Task, Refusal> {
         // The context counts only without its files. A message must fit with them, since its worker gets them inline.
         let limits = &self.context.limits;
-        TurnInput { context: None, ..input.clone() }.check_size("message", limits)?;
+        TurnInput {
+            context: None,
+            ..input.clone()
+        }
+        .check_size("message", limits)?;
         if let Sender::EndUser(user) = sender {
             user.check_target(&task)?;
             self.take_rate(user)?;
-            for document in [&input.message, &input.options, &input.context].into_iter().flatten() {
-                self.task_files.require_users_files(&user.owner(), document).await?;
+            for document in [&input.message, &input.options, &input.context]
+                .into_iter()
+                .flatten()
+            {
+                self.task_files
+                    .require_users_files(&user.owner(), document)
+                    .await?;
             }
         }
-        if let Some(provider) = task.provider_agent_id.filter(|_| task.capability.is_empty()) {
-            let first =
-                self.admission.provider(sender.agent(), provider).await?.capabilities.into_iter().next();
+        if let Some(provider) = task
+            .provider_agent_id
+            .filter(|_| task.capability.is_empty())
+        {
+            let first = self
+                .admission
+                .provider(sender.agent(), provider)
+                .await?
+                .capabilities
+                .into_iter()
+                .next();
             task.capability = first.unwrap_or_else(|| DEFAULT_CAPABILITY.into());
         }
         let claims = sender.end_user().and_then(|user| user.claims.clone());
@@ -158,7 +248,11 @@ impl Conversations {
             input.check_size("message", limits)?;
         }
 
-        Ok(Task { claims, input: Json::of(&input), ..task })
+        Ok(Task {
+            claims,
+            input: Json::of(&input),
+            ..task
+        })
     }
 
     async fn new_turn(
@@ -170,25 +264,42 @@ impl Conversations {
     ) -> Result<(NewTurn, Option<Admitted>), Refusal> {
         self.context.upgrades.require(Feature::Waits).await?;
         let mut task = self.task_request(sender, &request).await?;
-        let id =
-            ConversationOwner { client: sender.agent().id, external_client: task.external_client.clone() }
-                .conversation(name)?;
-        let (mut input, message_id) = request.read(sender.end_user().is_none(), &self.context.limits)?;
+        let id = ConversationOwner {
+            client: sender.agent().id,
+            external_client: task.external_client.clone(),
+        }
+        .conversation(name)?;
+        let (mut input, message_id) =
+            request.read(sender.end_user().is_none(), &self.context.limits)?;
         let is_instruction = request.instruction.is_some();
         if is_instruction {
             // An older node would show it to the end user.
             self.context.upgrades.require(Feature::StepRecords).await?;
         }
         if task.capability.is_empty() && task.provider_agent_id.is_none() {
-            self.inherit_target(id, request.previous_task_id.flatten(), sender.end_user(), &mut task).await?;
+            self.inherit_target(
+                id,
+                request.previous_task_id.flatten(),
+                sender.end_user(),
+                &mut task,
+            )
+            .await?;
         }
         let is_from_page = sender.end_user().is_some() || request.is_forwarded;
-        let replaced = if is_from_page { self.replaced_turn(id, &request).await? } else { None };
+        let replaced = if is_from_page {
+            self.replaced_turn(id, &request).await?
+        } else {
+            None
+        };
         let has_backends_options = replaced
             .as_ref()
             .filter(|_| request.replaced.is_some())
-            .is_some_and(|replaced| keep_backend_fields(&mut input, replaced, request.is_forwarded));
-        let mut task = self.build(sender, task, input.clone(), Links::default()).await?;
+            .is_some_and(|replaced| {
+                keep_backend_fields(&mut input, replaced, request.is_forwarded)
+            });
+        let mut task = self
+            .build(sender, task, input.clone(), Links::default())
+            .await?;
         if let Some(replaced) = &replaced {
             task.keep_limits_of(replaced, sender.end_user().is_some());
             task.tags.check("tags")?;
@@ -199,8 +310,10 @@ impl Conversations {
             if has_backends_options {
                 record.set_options_source(Some(Respondent::Owner), false);
             } else {
-                record
-                    .set_options_source(sender.end_user().map(|_| Respondent::Client), request.is_forwarded);
+                record.set_options_source(
+                    sender.end_user().map(|_| Respondent::Client),
+                    request.is_forwarded,
+                );
             }
         }
         let admitted = match self.admit_end_user(sender, &task).await {
@@ -210,14 +323,26 @@ impl Conversations {
         if let Err(refusal) = &admitted {
             // A repeat stores nothing.
             let names = request.key.iter().cloned().map(TurnName::Key).collect();
-            self.store().find_turn(id, names).await?.ok_or_else(|| refusal.clone())?;
+            self.store()
+                .find_turn(id, names)
+                .await?
+                .ok_or_else(|| refusal.clone())?;
         }
-        let conversation = Conversation::new(id, name, &task, if is_instruction { "" } else { &input.text });
+        let conversation = Conversation::new(
+            id,
+            name,
+            &task,
+            if is_instruction { "" } else { &input.text },
+        );
         let if_busy = request.when_busy();
         let turn = NewTurn {
             previous: request.previous_task_id,
             has_context: input.context.is_some(),
-            message_fingerprint: request.key.as_ref().and(input.message.as_ref()).map_or(0, fingerprint),
+            message_fingerprint: request
+                .key
+                .as_ref()
+                .and(input.message.as_ref())
+                .map_or(0, fingerprint),
             key: request.key.map(|key| stored_key(id, &key)),
             message_id,
             ..NewTurn::new(Job::new_task(Arc::new(task)), conversation, if_busy)
@@ -233,10 +358,16 @@ impl Conversations {
     ) -> Result<Option<Task>, Refusal> {
         match (request.replaced, request.previous_task_id) {
             (Some(replaced), _) => Ok(Some(self.store().task(replaced).await?)),
-            (None, Some(previous)) => match self.find_turn(id, [TurnName::After(previous)]).await? {
-                Some(sibling) => Ok(Some(self.store().task_without_input(sibling.position.task).await?)),
-                None => Ok(None),
-            },
+            (None, Some(previous)) => {
+                match self.find_turn(id, [TurnName::After(previous)]).await? {
+                    Some(sibling) => Ok(Some(
+                        self.store()
+                            .task_without_input(sibling.position.task)
+                            .await?,
+                    )),
+                    None => Ok(None),
+                }
+            }
             (None, None) => Ok(None),
         }
     }
@@ -250,9 +381,11 @@ impl Conversations {
         task: &mut TaskRequest,
     ) -> Result<(), Refusal> {
         let previous = match previous {
-            None => {
-                self.store().conversation(id).await?.and_then(|conversation| Some(conversation.head?.task))
-            }
+            None => self
+                .store()
+                .conversation(id)
+                .await?
+                .and_then(|conversation| Some(conversation.head?.task)),
             named => named,
         };
         let Some(previous) = previous else {

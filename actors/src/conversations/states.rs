@@ -16,38 +16,70 @@ use crate::ports::store::storage::ROW_BYTES;
 
 fn key_of(agent: &Agent, task: TaskId, name: String) -> Result<StateKey, Refusal> {
     check_name(&name)?;
-    Ok(StateKey { task, name, keeper: Keeper { agent: agent.id, owner: agent.owner } })
+    Ok(StateKey {
+        task,
+        name,
+        keeper: Keeper {
+            agent: agent.id,
+            owner: agent.owner,
+        },
+    })
 }
 
 /// A large state takes too long for a thread that serves connections.
-async fn in_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Refusal> {
-    tokio::task::spawn_blocking(work).await.map_err(|_| ErrorCode::Internal.into())
+async fn in_thread<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Refusal> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|_| ErrorCode::Internal.into())
 }
 
 impl Conversations {
     /// For the task's worker, and for whoever may replay it. A damaged state cancels the task.
-    pub async fn state_before(&self, agent: &Agent, id: TaskId, name: String) -> Result<StateView, Refusal> {
+    pub async fn state_before(
+        &self,
+        agent: &Agent,
+        id: TaskId,
+        name: String,
+    ) -> Result<StateView, Refusal> {
         let key = key_of(agent, id, name)?;
         let task = self.context.store.task_without_input(id).await?;
         if !self.access.may_replay(&task, agent.id).await? {
             check_worker(&task, agent.id, None)?;
         }
         let chain = self.store().state_chain_before(key).await?;
-        let Some(task_id) = chain.last().map(|stored| stored.task) else { return Ok(StateView::default()) };
+        let Some(task_id) = chain.last().map(|stored| stored.task) else {
+            return Ok(StateView::default());
+        };
         match in_thread(move || state::restore(&chain)).await? {
-            Some(text) => {
-                Ok(StateView { state: Some(Json::from_trusted_bytes(text.into())), task_id: Some(task_id) })
-            }
+            Some(text) => Ok(StateView {
+                state: Some(Json::from_trusted_bytes(text.into())),
+                task_id: Some(task_id),
+            }),
             None => Err(self.endings.end_damaged(id).await),
         }
     }
 
-    pub async fn keep_state(&self, agent: &Agent, id: TaskId, request: KeepRequest) -> Result<(), Refusal> {
-        let KeepRequest { state, name, attempt } = request;
+    pub async fn keep_state(
+        &self,
+        agent: &Agent,
+        id: TaskId,
+        request: KeepRequest,
+    ) -> Result<(), Refusal> {
+        let KeepRequest {
+            state,
+            name,
+            attempt,
+        } = request;
         let (key, context) = (key_of(agent, id, name)?, &self.context);
         let task = self.context.store.task_without_input(id).await?;
         check_worker(&task, agent.id, attempt)?;
-        check_document(&state, "state", limit!(context.limits, turn_state_bytes_max))?;
+        check_document(
+            &state,
+            "state",
+            limit!(context.limits, turn_state_bytes_max),
+        )?;
         if task.turn_of().is_none() {
             // No later turn could read it.
             return Ok(());
@@ -56,7 +88,10 @@ impl Conversations {
         context.upgrades.require(Feature::StepRecords).await?;
         let chain = self.store().state_chain_before(key.clone()).await?;
         let stored = in_thread(move || state::store(&chain, id, state.as_bytes())).await?;
-        context.quotas.admit_running(task.client_owner, ROW_BYTES + stored.delta.len()).await?;
+        context
+            .quotas
+            .admit_running(task.client_owner, ROW_BYTES + stored.delta.len())
+            .await?;
         self.store().keep_state(key, attempt, stored).await?
     }
 }

@@ -19,7 +19,9 @@ impl Sender<'_> {
     /// The request for a task to this target. `forbidden` if the sender may not address it.
     pub fn task_for(self, target: &Target) -> Result<TaskRequest, Refusal> {
         let request = target.address(TurnRequest::default());
-        let Self::EndUser(user) = self else { return Ok(request.task()) };
+        let Self::EndUser(user) = self else {
+            return Ok(request.task());
+        };
         let task = user.task(&request)?;
         user.check_target(&task).map(|()| task)
     }
@@ -46,12 +48,23 @@ impl Conversations {
     pub async fn require_target(&self, sender: Sender<'_>, target: &Target) -> Result<(), Refusal> {
         sender.task_for(target)?;
         let capability = match target {
-            Target::Agent(agent) => return self.admission.provider(sender.agent(), *agent).await.map(drop),
+            Target::Agent(agent) => {
+                return self
+                    .admission
+                    .provider(sender.agent(), *agent)
+                    .await
+                    .map(drop);
+            }
             Target::Capability(capability) => capability,
         };
-        let is_valid = check_capabilities(std::slice::from_ref(capability), &self.context.limits).is_ok();
+        let is_valid =
+            check_capabilities(std::slice::from_ref(capability), &self.context.limits).is_ok();
         if let Some(search) = sender.search().filter(|_| is_valid) {
-            let search = CapabilitySearch { only: Some(normalized(capability)), limit: 1, ..search };
+            let search = CapabilitySearch {
+                only: Some(normalized(capability)),
+                limit: 1,
+                ..search
+            };
             if !self.store().served_capabilities(search).await?.is_empty() {
                 return Ok(());
             }

@@ -60,7 +60,8 @@ pub(super) fn add(sink: Arc<Sink>, frames: Bytes) {
     let full = WRITES.with_borrow_mut(|writes| {
         let writes = writes.get_or_insert_default();
         writes.push((sink, frames));
-        (writes.len() == WRITES_MAX).then(|| std::mem::replace(writes, Vec::with_capacity(WRITES_MAX)))
+        (writes.len() == WRITES_MAX)
+            .then(|| std::mem::replace(writes, Vec::with_capacity(WRITES_MAX)))
     });
     if let Some(writes) = full {
         send(&writes);
@@ -70,7 +71,9 @@ pub(super) fn add(sink: Arc<Sink>, frames: Bytes) {
 fn send(writes: &Writes) {
     let sender = SENDER.get().filter(|_| writes.len() >= WRITES_MIN);
     let results = sender.map(|sender| {
-        let sends = writes.iter().map_while(|(sink, frames)| Some((sink.descriptor()?, &**frames)));
+        let sends = writes
+            .iter()
+            .map_while(|(sink, frames)| Some((sink.descriptor()?, &**frames)));
         sender(&sends.collect::<Vec<_>>())
     });
     let mut results = results.into_iter().flatten();
@@ -109,10 +112,16 @@ mod tests {
     /// the rest.
     fn uneven(sends: &[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>> {
         CALLS.fetch_add(1, Ordering::Relaxed);
-        let write =
-            |at: usize, bytes: &[u8]| UnixStream::from(sends[at].0.try_clone_to_owned()?).write(bytes);
+        let write = |at: usize, bytes: &[u8]| {
+            UnixStream::from(sends[at].0.try_clone_to_owned()?).write(bytes)
+        };
         let (full, dead) = (io::ErrorKind::WouldBlock, io::ErrorKind::BrokenPipe);
-        vec![write(0, sends[0].1), write(1, &sends[1].1[..2]), Err(full.into()), Err(dead.into())]
+        vec![
+            write(0, sends[0].1),
+            write(1, &sends[1].1[..2]),
+            Err(full.into()),
+            Err(dead.into()),
+        ]
     }
 
     #[test]
@@ -120,7 +129,10 @@ mod tests {
         send_with(uneven);
         let connection = |_| {
             let (ours, theirs) = UnixStream::pair().unwrap();
-            (Sink::new(ours, SinkLimits::from(&Limits::default())) as Arc<Sink>, theirs)
+            (
+                Sink::new(ours, SinkLimits::from(&Limits::default())) as Arc<Sink>,
+                theirs,
+            )
         };
         let connections: Vec<_> = (0..5).map(connection).collect();
         scope(|| {
@@ -128,7 +140,11 @@ mod tests {
                 scope(|| sink.write(Class::Stream, &[Bytes::from_static(b"first ")]));
                 sink.write(Class::Stream, &[Bytes::from_static(b"second ")]);
                 sink.close(CloseCode::Restart, "");
-                assert_eq!(sink.flush().unwrap(), Flushed::Blocked, "nothing overtakes the batch");
+                assert_eq!(
+                    sink.flush().unwrap(),
+                    Flushed::Blocked,
+                    "nothing overtakes the batch"
+                );
             }
         });
         assert_eq!(CALLS.load(Ordering::Relaxed), 1);
@@ -137,8 +153,11 @@ mod tests {
             drop(sink);
             let mut read = Vec::new();
             theirs.read_to_end(&mut read).unwrap();
-            let expected: (_, &[u8]) =
-                if at == 3 { (None, b"") } else { (Some(Flushed::Closed), b"first second \x88\x02\x03\xF4") };
+            let expected: (_, &[u8]) = if at == 3 {
+                (None, b"")
+            } else {
+                (Some(Flushed::Closed), b"first second \x88\x02\x03\xF4")
+            };
             assert_eq!((flushed, &*read), expected, "socket {at}");
             assert_eq!(taken, read.len() as u64);
         }

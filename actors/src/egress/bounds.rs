@@ -34,7 +34,9 @@ pub struct SinkLimits {
 impl From<&Limits> for SinkLimits {
     fn from(limits: &Limits) -> Self {
         Self {
-            stream_max: limits.reader_lag_bytes_max.min(limits.outbound_queue_bytes_max),
+            stream_max: limits
+                .reader_lag_bytes_max
+                .min(limits.outbound_queue_bytes_max),
             broadcast_max: limits.outbound_queue_bytes_max,
             control_max: limits.outbound_queue_bytes_max + OUTBOUND_RESERVE_BYTES,
             large_max: limits.outbound_queue_bytes_max.saturating_mul(LARGE_FACTOR),
@@ -46,6 +48,9 @@ impl SinkLimits {
     /// Adds `bytes` to the reserve for replies and closes.
     #[must_use]
     pub const fn with_reserve(self, bytes: usize) -> Self {
-        Self { control_max: self.control_max + bytes, ..self }
+        Self {
+            control_max: self.control_max + bytes,
+            ..self
+        }
     }
 }

@@ -26,7 +26,11 @@ struct Form {
 
 impl Form {
     fn new(outlet: &Outlet, join_ref: Ref) -> Self {
-        Self { version: outlet.version(), join_ref, written: outlet.other_name().map(Into::into) }
+        Self {
+            version: outlet.version(),
+            join_ref,
+            written: outlet.other_name().map(Into::into),
+        }
     }
 
     fn of_pushes(outlet: &Outlet) -> Self {
@@ -45,7 +49,11 @@ const FORMS_MAX: usize = 16;
 impl<'a> Burst<'a> {
     #[must_use]
     pub fn new(topic: &'a str, events: Vec<(&'a str, Json)>) -> Self {
-        Self { topic, events, forms: Vec::new() }
+        Self {
+            topic,
+            events,
+            forms: Vec::new(),
+        }
     }
 
     /// Encodes the events as broadcasts, which carry no `join_ref`.
@@ -72,12 +80,22 @@ impl<'a> Burst<'a> {
 
     fn encode(&self, form: &Form) -> Bytes {
         let topic = form.written.as_deref().unwrap_or(self.topic);
-        let payload_bytes: usize =
-            self.events.iter().map(|(_, payload)| payload.as_bytes().len() + 128).sum();
+        let payload_bytes: usize = self
+            .events
+            .iter()
+            .map(|(_, payload)| payload.as_bytes().len() + 128)
+            .sum();
         let mut out = Vec::with_capacity(payload_bytes);
         for (event, payload) in &self.events {
             push_text(&mut out, |out| {
-                encode::push(out, form.version, &form.join_ref, topic, event, payload.as_bytes());
+                encode::push(
+                    out,
+                    form.version,
+                    &form.join_ref,
+                    topic,
+                    event,
+                    payload.as_bytes(),
+                );
             });
         }
         out.into()
@@ -89,7 +107,14 @@ impl<'a> Burst<'a> {
 pub fn around_shared_payload(outlet: &Outlet, event: &str, payload: &Json) -> [Bytes; 3] {
     // Reuse the normal encoder with a dummy payload, then cut that out.
     let mut text = Vec::with_capacity(128);
-    encode::push(&mut text, outlet.version(), outlet.push_ref(), outlet.name(), event, b"{}");
+    encode::push(
+        &mut text,
+        outlet.version(),
+        outlet.push_ref(),
+        outlet.name(),
+        event,
+        b"{}",
+    );
     let tail_bytes = match outlet.version() {
         Version::V1 => b",\"ref\":null}".len(),
         Version::V2 => b"]".len(),
@@ -97,7 +122,11 @@ pub fn around_shared_payload(outlet: &Outlet, event: &str, payload: &Json) -> [B
     let tail = text.split_off(text.len() - tail_bytes);
     text.truncate(text.len() - b"{}".len());
     let mut head = Vec::with_capacity(text.len() + 10);
-    push_header(&mut head, Opcode::Text, text.len() + payload.as_bytes().len() + tail.len());
+    push_header(
+        &mut head,
+        Opcode::Text,
+        text.len() + payload.as_bytes().len() + tail.len(),
+    );
     head.extend_from_slice(&text);
     [head.into(), payload.bytes(), tail.into()]
 }
@@ -128,11 +157,17 @@ mod tests {
             let recipient = outlet(&sink, id, join_ref, None);
             recipient.open(&Ref::from_text(join_ref), &Json::empty_object());
             assert_eq!(
-                recipient.write(Class::Stream, &[burst.pushes(&recipient), burst.broadcast(&recipient)]),
+                recipient.write(
+                    Class::Stream,
+                    &[burst.pushes(&recipient), burst.broadcast(&recipient)]
+                ),
                 Outcome::Taken
             );
             let pushed = format!(r#"["{join_ref}",null,"t","a",null]"#);
-            assert_eq!(messages(&pipe)[1..], [&pushed, r#"[null,null,"t","a",null]"#]);
+            assert_eq!(
+                messages(&pipe)[1..],
+                [&pushed, r#"[null,null,"t","a",null]"#]
+            );
         }
     }
 
@@ -141,7 +176,11 @@ mod tests {
         let pipe = Pipe::default();
         pipe.allow(100_000);
         let sink = sink(&pipe, 100_000);
-        let readers = [outlet(&sink, 1, "1", None), outlet(&sink, 2, "1", None), outlet(&sink, 3, "7", None)];
+        let readers = [
+            outlet(&sink, 1, "1", None),
+            outlet(&sink, 2, "1", None),
+            outlet(&sink, 3, "7", None),
+        ];
         for reader in &readers {
             reader.open(&Ref::from_text("1"), &Json::empty_object());
         }
@@ -151,23 +190,37 @@ mod tests {
         assert_eq!(bytes[0].as_ptr(), bytes[1].as_ptr());
         assert_ne!(bytes[0], bytes[2]);
         readers[2].write(Class::Stream, &bytes[2..]);
-        assert_eq!(messages(&pipe), [r#"["7",null,"t","a",{}]"#, r#"["7",null,"t","b",null]"#]);
+        assert_eq!(
+            messages(&pipe),
+            [r#"["7",null,"t","a",{}]"#, r#"["7",null,"t","b",null]"#]
+        );
         let shared_payload: Json = serde_json::from_str(r#"{"a":{"metas":[]}}"#).unwrap();
-        readers[0]
-            .write(Class::Broadcast, &around_shared_payload(&readers[0], "presence_state", &shared_payload));
-        assert_eq!(messages(&pipe), [r#"["1",null,"t","presence_state",{"a":{"metas":[]}}]"#]);
+        readers[0].write(
+            Class::Broadcast,
+            &around_shared_payload(&readers[0], "presence_state", &shared_payload),
+        );
+        assert_eq!(
+            messages(&pipe),
+            [r#"["1",null,"t","presence_state",{"a":{"metas":[]}}]"#]
+        );
         let other = Outlet::new(
             4,
             std::sync::Weak::<Nobody>::new(),
             sink,
             Version::V2,
             "t".into(),
-            JoinRefs { join_ref: &Ref::from_text("1"), reference: &Ref::from_text("1") },
+            JoinRefs {
+                join_ref: &Ref::from_text("1"),
+                reference: &Ref::from_text("1"),
+            },
             None,
         )
         .written("T");
         let bytes = burst.broadcast(&other);
-        assert!(bytes.windows(3).any(|part| part == b"\"T\""), "each hears its topic as it writes it");
+        assert!(
+            bytes.windows(3).any(|part| part == b"\"T\""),
+            "each hears its topic as it writes it"
+        );
         let shared = burst.broadcast(&readers[0]);
         assert_ne!(shared, bytes);
         assert_eq!(shared.as_ptr(), burst.broadcast(&readers[2]).as_ptr());

@@ -100,15 +100,25 @@ impl PeerLiveness {
 
     /// Handles a pong, which also confirms all earlier pings.
     pub fn answered(&self, sink: &Arc<Sink>, payload: &[u8]) {
-        let Ok(number) = payload.try_into().map(u64::from_be_bytes) else { return };
+        let Ok(number) = payload.try_into().map(u64::from_be_bytes) else {
+            return;
+        };
         let calls: Vec<_> = {
             let mut slot = self.questions.lock();
-            let Some(questions) = slot.as_mut() else { return };
-            let count = questions.waiting.partition_point(|(asked, _)| *asked <= number);
+            let Some(questions) = slot.as_mut() else {
+                return;
+            };
+            let count = questions
+                .waiting
+                .partition_point(|(asked, _)| *asked <= number);
             let answered = questions.waiting.drain(..count).collect();
             questions.pings.retain(|ping| *ping > number);
             let last_pinged = questions.pings.back().copied().unwrap_or(number);
-            if questions.waiting.back().is_some_and(|(asked, _)| *asked > last_pinged) {
+            if questions
+                .waiting
+                .back()
+                .is_some_and(|(asked, _)| *asked > last_pinged)
+            {
                 questions.ping(sink);
             }
             slot.take_if(|questions| questions.is_empty());
@@ -186,30 +196,62 @@ mod tests {
         life.heard(2);
         life.answered(&sink, b"hello");
         life.answered(&sink, &0_u64.to_be_bytes());
-        assert_eq!(calls.load(Ordering::Relaxed), 0, "it has sent something, and read nothing");
+        assert_eq!(
+            calls.load(Ordering::Relaxed),
+            0,
+            "it has sent something, and read nothing"
+        );
         life.answered(&sink, &2_u64.to_be_bytes());
-        assert_eq!(calls.load(Ordering::Relaxed), 2, "an answer stands for those before");
+        assert_eq!(
+            calls.load(Ordering::Relaxed),
+            2,
+            "an answer stands for those before"
+        );
         life.answered(&sink, &2_u64.to_be_bytes());
         life.answered(&sink, &3_u64.to_be_bytes());
         assert_eq!(calls.load(Ordering::Relaxed), 3);
         // Few of many simultaneous questions get a ping of their own, yet all are answered.
         (0..100).for_each(|_| ask());
-        assert_eq!(life.questions.lock().as_ref().unwrap().pings.len(), PINGS_MAX);
+        assert_eq!(
+            life.questions.lock().as_ref().unwrap().pings.len(),
+            PINGS_MAX
+        );
         life.answered(&sink, &11_u64.to_be_bytes());
         assert_eq!(
-            (calls.load(Ordering::Relaxed), life.questions.lock().as_ref().unwrap().pings.back().copied()),
+            (
+                calls.load(Ordering::Relaxed),
+                life.questions
+                    .lock()
+                    .as_ref()
+                    .unwrap()
+                    .pings
+                    .back()
+                    .copied()
+            ),
             (11, Some(103))
         );
         life.answered(&sink, &103_u64.to_be_bytes());
-        assert_eq!((calls.load(Ordering::Relaxed), life.questions.lock().is_none()), (103, true));
+        assert_eq!(
+            (
+                calls.load(Ordering::Relaxed),
+                life.questions.lock().is_none()
+            ),
+            (103, true)
+        );
         (0..2 * WAITING_MAX).for_each(|_| ask());
-        assert_eq!(life.questions.lock().as_ref().unwrap().waiting.len(), WAITING_MAX);
+        assert_eq!(
+            life.questions.lock().as_ref().unwrap().waiting.len(),
+            WAITING_MAX
+        );
     }
 
     #[test]
     fn who_has_acted_sent_something_after_it_had_read() {
         let sink: Arc<Sink> = Sink::new(Nowhere, SinkLimits::from(&Limits::default()));
-        let (life, acted) = (Arc::new(PeerLiveness::new(1)), Arc::new(AtomicBool::new(false)));
+        let (life, acted) = (
+            Arc::new(PeerLiveness::new(1)),
+            Arc::new(AtomicBool::new(false)),
+        );
         let note = acted.clone();
         life.when_acted(&sink, Box::new(move || note.store(true, Ordering::Relaxed)));
         life.acted();

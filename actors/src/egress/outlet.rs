@@ -90,10 +90,17 @@ impl Outlet {
         sink: Arc<Sink>,
         version: Version,
         topic: SmolStr,
-        JoinRefs { join_ref, reference }: JoinRefs<'_>,
+        JoinRefs {
+            join_ref,
+            reference,
+        }: JoinRefs<'_>,
         replaces: Option<Ref>,
     ) -> Self {
-        let push_ref = if join_ref.is_null() { reference } else { join_ref };
+        let push_ref = if join_ref.is_null() {
+            reference
+        } else {
+            join_ref
+        };
         Self {
             id,
             owner,
@@ -106,7 +113,11 @@ impl Outlet {
             state: AtomicU8::new(PENDING),
             is_over: AtomicBool::new(false),
             held: Mutex::new(replaces.map(|old| {
-                Box::new(EarlyFrames { frames: Vec::new(), answered: None, replaces: Some(old) })
+                Box::new(EarlyFrames {
+                    frames: Vec::new(),
+                    answered: None,
+                    replaces: Some(old),
+                })
             })),
         }
     }
@@ -183,7 +194,11 @@ impl Outlet {
     /// Sends the ok reply followed by the held frames, and opens the outlet.
     pub fn open(&self, reference: &Ref, response: &Json) -> Outcome {
         self.sink.write_with(Class::Control, || {
-            if self.state.compare_exchange(PENDING, OPEN, Ordering::AcqRel, Ordering::Acquire).is_err() {
+            if self
+                .state
+                .compare_exchange(PENDING, OPEN, Ordering::AcqRel, Ordering::Acquire)
+                .is_err()
+            {
                 return Vec::new();
             }
             self.join_answer(reference, Status::Ok, response)
@@ -204,11 +219,23 @@ impl Outlet {
     fn join_answer(&self, reference: &Ref, status: Status, response: &Json) -> Vec<Bytes> {
         let held = self.held.lock().take();
         let refs = (self.join_ref(), reference);
-        let mut parts = vec![reply_frame(self.version, refs, Some(self.name()), status, response)];
+        let mut parts = vec![reply_frame(
+            self.version,
+            refs,
+            Some(self.name()),
+            status,
+            response,
+        )];
         let Some(mut held) = held else { return parts };
         // V1 messages carry no join_ref, so this would close the new join at the client: it is left out.
         if let (Version::V2, Some(replaced)) = (self.version, &held.replaces) {
-            parts.push(end_frame(self.version, replaced, self.name(), event::CLOSE, &Json::empty_object()));
+            parts.push(end_frame(
+                self.version,
+                replaced,
+                self.name(),
+                event::CLOSE,
+                &Json::empty_object(),
+            ));
         }
         if status == Status::Ok {
             parts.append(&mut held.frames);
@@ -218,7 +245,10 @@ impl Outlet {
 
     /// Replies to a push. Works after the join has ended too, since a reply identifies its request.
     pub fn reply(&self, reference: &Ref, status: Status, response: &Json) -> Outcome {
-        self.sink.write(Class::Control, &[self.reply_frame(reference, status, response)])
+        self.sink.write(
+            Class::Control,
+            &[self.reply_frame(reference, status, response)],
+        )
     }
 
     /// Like [`Self::reply`], but batched with the connection's other pending writes.
@@ -230,14 +260,26 @@ impl Outlet {
     }
 
     /// Like [`Self::reply_soon`], for a response that is JSON text.
-    pub(crate) fn reply_soon_with(&self, reference: &Ref, status: Status, response: &[u8]) -> Outcome {
+    pub(crate) fn reply_soon_with(
+        &self,
+        reference: &Ref,
+        status: Status,
+        response: &[u8],
+    ) -> Outcome {
         let (refs, topic) = ((&self.push_ref, reference), Some(self.name()));
-        self.sink.write_soon(|out| encode::reply(out, self.version, refs, topic, status, response))
+        self.sink
+            .write_soon(|out| encode::reply(out, self.version, refs, topic, status, response))
     }
 
     #[must_use]
     pub fn reply_frame(&self, reference: &Ref, status: Status, response: &Json) -> Bytes {
-        reply_frame(self.version, (&self.push_ref, reference), Some(self.name()), status, response)
+        reply_frame(
+            self.version,
+            (&self.push_ref, reference),
+            Some(self.name()),
+            status,
+            response,
+        )
     }
 
     /// Records that the final event was sent, so the join may be evicted at the join limit.
@@ -257,7 +299,14 @@ impl Outlet {
             return self.write(class, &self.push_parts(event, payload));
         }
         let frame = text_with(payload.as_bytes().len() + 128, |out| {
-            encode::push(out, self.version, &self.push_ref, self.name(), event, payload.as_bytes())
+            encode::push(
+                out,
+                self.version,
+                &self.push_ref,
+                self.name(),
+                event,
+                payload.as_bytes(),
+            )
         });
         self.write(class, &[frame])
     }
@@ -266,12 +315,27 @@ impl Outlet {
     fn push_parts(&self, event: &str, payload: &Json) -> [Bytes; 3] {
         // JSON holds no NUL, so one marks the payload's place.
         let mut text = Vec::new();
-        encode::push(&mut text, self.version, &self.push_ref, self.name(), event, b"\0");
+        encode::push(
+            &mut text,
+            self.version,
+            &self.push_ref,
+            self.name(),
+            event,
+            b"\0",
+        );
         let place = text.iter().position(|byte| *byte == 0).unwrap_or_default();
         let mut head = Vec::new();
-        push_header(&mut head, Opcode::Text, text.len() - 1 + payload.as_bytes().len());
+        push_header(
+            &mut head,
+            Opcode::Text,
+            text.len() - 1 + payload.as_bytes().len(),
+        );
         head.extend_from_slice(&text[..place]);
-        [head.into(), payload.bytes(), Bytes::copy_from_slice(&text[place + 1..])]
+        [
+            head.into(),
+            payload.bytes(),
+            Bytes::copy_from_slice(&text[place + 1..]),
+        ]
     }
 
     /// Pushes an event, waiting for queue capacity. Returns whether the join is still open.
@@ -335,7 +399,13 @@ impl Outlet {
         self.end(|| {
             vec![
                 self.reply_frame(reference, Status::Ok, &Json::empty_object()),
-                end_frame(self.version, self.end_ref(), self.name(), event::CLOSE, &Json::empty_object()),
+                end_frame(
+                    self.version,
+                    self.end_ref(),
+                    self.name(),
+                    event::CLOSE,
+                    &Json::empty_object(),
+                ),
             ]
         })
     }
@@ -343,7 +413,15 @@ impl Outlet {
     /// Ends the join with `phx_error`, so the client rejoins.
     pub fn fail(&self, reason: &str) {
         let payload = Json::of(&serde_json::json!({ "reason": reason }));
-        self.end(|| vec![end_frame(self.version, self.end_ref(), self.name(), event::ERROR, &payload)]);
+        self.end(|| {
+            vec![end_frame(
+                self.version,
+                self.end_ref(),
+                self.name(),
+                event::ERROR,
+                &payload,
+            )]
+        });
         if let Some(owner) = self.owner.upgrade() {
             owner.join_failed(self.id);
         }
@@ -352,7 +430,15 @@ impl Outlet {
     /// Ends the join with `phx_close`, so the client does not rejoin.
     pub fn close(&self) {
         let payload = Json::empty_object();
-        self.end(|| vec![end_frame(self.version, self.end_ref(), self.name(), event::CLOSE, &payload)]);
+        self.end(|| {
+            vec![end_frame(
+                self.version,
+                self.end_ref(),
+                self.name(),
+                event::CLOSE,
+                &payload,
+            )]
+        });
         if let Some(owner) = self.owner.upgrade() {
             owner.join_failed(self.id);
         }
@@ -360,7 +446,10 @@ impl Outlet {
 
     /// Fails a pending join with an error reply, so the client rejoins.
     pub fn fail_join(&self, reference: &Ref, reason: &str) {
-        self.refuse(reference, &Json::of(&serde_json::json!({ "reason": reason })));
+        self.refuse(
+            reference,
+            &Json::of(&serde_json::json!({ "reason": reason })),
+        );
         if let Some(owner) = self.owner.upgrade() {
             owner.join_failed(self.id);
         }
@@ -373,13 +462,21 @@ impl Outlet {
 
     /// The reference in the join's final frame. On V1 this is the client's `join_ref`, if any.
     fn end_ref(&self) -> &Ref {
-        if self.version == Version::V1 { self.join_ref() } else { &self.push_ref }
+        if self.version == Version::V1 {
+            self.join_ref()
+        } else {
+            &self.push_ref
+        }
     }
 
     /// The `join_ref` as the client sent it.
     fn join_ref(&self) -> &Ref {
         static NULL: Ref = Ref::NULL;
-        if self.has_join_ref { &self.push_ref } else { &NULL }
+        if self.has_join_ref {
+            &self.push_ref
+        } else {
+            &NULL
+        }
     }
 
     fn end(&self, frames: impl FnOnce() -> Vec<Bytes>) -> bool {

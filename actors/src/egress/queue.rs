@@ -61,15 +61,22 @@ impl Queue {
     fn seal_tail(&mut self) {
         if !self.tail.is_empty() {
             // Spare capacity would be memory that no limit counts.
-            self.frames.push_back(std::mem::take(&mut self.tail).into_boxed_slice().into());
+            self.frames
+                .push_back(std::mem::take(&mut self.tail).into_boxed_slice().into());
         }
     }
 
     /// Fills `slices` from the front, and returns how many it filled.
     pub fn front<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
-        let parts = self.frames.iter().map(|frames| &**frames).chain(Some(&*self.tail));
+        let parts = self
+            .frames
+            .iter()
+            .map(|frames| &**frames)
+            .chain(Some(&*self.tail));
         let filled = slices.iter_mut().zip(parts.filter(|part| !part.is_empty()));
-        filled.map(|(slice, part)| *slice = IoSlice::new(part)).count()
+        filled
+            .map(|(slice, part)| *slice = IoSlice::new(part))
+            .count()
     }
 
     /// Removes bytes from the front.

@@ -24,7 +24,10 @@ type Places = HashMap<OutletId, usize>;
 
 impl<T> Default for Roster<T> {
     fn default() -> Self {
-        Self { members: Vec::new(), places: None }
+        Self {
+            members: Vec::new(),
+            places: None,
+        }
     }
 }
 
@@ -39,7 +42,9 @@ impl<T: OfOutlet> Roster<T> {
         }
         self.members.push(member);
         if self.places.is_none() && self.members.len() > UNINDEXED_MAX {
-            let places = (0..).zip(&self.members).map(|(at, member)| (member.outlet_id(), at));
+            let places = (0..)
+                .zip(&self.members)
+                .map(|(at, member)| (member.outlet_id(), at));
             self.places = Some(Box::new(places.collect()));
         }
     }
@@ -91,7 +96,10 @@ impl<T: OfOutlet> Roster<T> {
 
     fn place(&self, outlet: OutletId) -> Option<usize> {
         match &self.places {
-            None => self.members.iter().position(|member| member.outlet_id() == outlet),
+            None => self
+                .members
+                .iter()
+                .position(|member| member.outlet_id() == outlet),
             Some(places) => places.get(&outlet).copied(),
         }
     }

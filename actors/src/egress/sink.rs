@@ -73,12 +73,16 @@ impl Inner {
     }
 
     fn queued_bytes(&self) -> usize {
-        self.waiting.as_ref().map_or(0, |waiting| waiting.queue.bytes())
+        self.waiting
+            .as_ref()
+            .map_or(0, |waiting| waiting.queue.bytes())
     }
 
     /// Bytes queued after the last snapshot.
     fn backlog(&self) -> usize {
-        self.waiting.as_ref().map_or(0, |waiting| waiting.queue.backlog())
+        self.waiting
+            .as_ref()
+            .map_or(0, |waiting| waiting.queue.backlog())
     }
 
     /// The queue, for adding to it. Wakes the connection's loop if it was empty.
@@ -123,7 +127,11 @@ impl<T: Transport> Sink<T> {
     /// The result coerces to `Arc<Sink>`.
     #[must_use]
     pub fn new(transport: T, limits: SinkLimits) -> Arc<Self> {
-        Arc::new(Self { inner: Mutex::default(), limits, transport })
+        Arc::new(Self {
+            inner: Mutex::default(),
+            limits,
+            transport,
+        })
     }
 
     /// For the connection's loop, which also reads from it.
@@ -230,8 +238,13 @@ impl Sink {
             return refused;
         }
         let is_large = parts.iter().any(|part| part.len() > LARGE_FRAME_BYTES);
-        let is_exempt = class == Class::Snapshot || is_large && inner.queued_bytes() <= self.limits.large_max;
-        let written = if inner.may_write_now() { self.write_now(inner, parts) } else { 0 };
+        let is_exempt =
+            class == Class::Snapshot || is_large && inner.queued_bytes() <= self.limits.large_max;
+        let written = if inner.may_write_now() {
+            self.write_now(inner, parts)
+        } else {
+            0
+        };
         inner.enqueue(parts, written);
         if let (true, Some(waiting)) = (is_exempt, &mut inner.waiting) {
             waiting.queue.end_snapshot();
@@ -310,7 +323,9 @@ impl Sink {
             let result = self.flush_locked(&mut inner);
             let has_room = self.has_room(&inner);
             let waiting = inner.waiting.as_mut().filter(|_| has_room);
-            let drained = waiting.map(|waiting| std::mem::take(&mut waiting.drained)).unwrap_or_default();
+            let drained = waiting
+                .map(|waiting| std::mem::take(&mut waiting.drained))
+                .unwrap_or_default();
             inner.waiting.take_if(|waiting| waiting.queue.bytes() == 0);
             (result, drained)
         };
@@ -328,7 +343,11 @@ impl Sink {
         if inner.is_batched {
             return Ok(Flushed::Blocked);
         }
-        while let Some(waiting) = inner.waiting.as_mut().filter(|waiting| waiting.queue.bytes() > 0) {
+        while let Some(waiting) = inner
+            .waiting
+            .as_mut()
+            .filter(|waiting| waiting.queue.bytes() > 0)
+        {
             let mut slices = [IoSlice::new(&[]); PARTS_MAX];
             let parts = waiting.queue.front(&mut slices);
             match self.transport.try_write(&slices[..parts]) {
@@ -337,14 +356,20 @@ impl Sink {
                     waiting.queue.advance(written);
                     inner.taken += written as u64;
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(Flushed::Blocked),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    return Ok(Flushed::Blocked);
+                }
                 Err(error) => {
                     inner.state = State::Dead;
                     return Err(error);
                 }
             }
         }
-        Ok(if inner.state == State::Open { Flushed::Empty } else { Flushed::Closed })
+        Ok(if inner.state == State::Open {
+            Flushed::Empty
+        } else {
+            Flushed::Closed
+        })
     }
 
     /// Bytes in the queue that count against its bound.
@@ -394,7 +419,11 @@ impl Sink {
     /// Registers the waker of the connection's loop, and returns any work already pending.
     pub fn poll_work(&self, context: &Context<'_>) -> Work {
         let mut inner = self.inner.lock();
-        if !inner.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
+        if !inner
+            .waker
+            .as_ref()
+            .is_some_and(|waker| waker.will_wake(context.waker()))
+        {
             inner.waker = Some(context.waker().clone());
         }
         if inner.state != State::Open || self.transport.holds_back() {

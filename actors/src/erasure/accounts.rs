@@ -31,7 +31,11 @@ const ROWS_MAX: usize = 500;
 const NOTICED_WITHIN: Duration = Duration::from_millis(1_500);
 
 impl Erasure {
-    pub(super) async fn erase_accounts(&self, subject: &Subject, erased: &mut Erased) -> Result<(), Refusal> {
+    pub(super) async fn erase_accounts(
+        &self,
+        subject: &Subject,
+        erased: &mut Erased,
+    ) -> Result<(), Refusal> {
         let store = &self.core.store;
         let all = store.accounts_of(subject.clone()).await?;
         let mut owner = None;
@@ -44,15 +48,19 @@ impl Erasure {
         }
         for accounts in all.chunks(ACCOUNTS_MAX) {
             self.end_open_tasks(accounts).await?;
-            self.erase_tasks(TaskSelection::OfClients(accounts.to_vec()), erased).await?;
+            self.erase_tasks(TaskSelection::OfClients(accounts.to_vec()), erased)
+                .await?;
         }
         if !self.core.cluster.is_alone() {
             tokio::time::sleep(NOTICED_WITHIN).await;
         }
         for accounts in all.chunks(ACCOUNTS_MAX) {
             let clients = accounts.iter().copied().map(AgentId::from_bytes).collect();
-            erased.files +=
-                self.core.files.erase(FileSelection::OfClients(accounts.to_vec()), clients).await?;
+            erased.files += self
+                .core
+                .files
+                .erase(FileSelection::OfClients(accounts.to_vec()), clients)
+                .await?;
             self.erase_rows(accounts).await?;
         }
         if let Subject::User(user) = subject {
@@ -60,12 +68,17 @@ impl Erasure {
         }
         // The classes of a user's agents have become the user's.
         let classes = store.classes_of(subject.account()).await?;
-        join_all(classes.into_iter().map(|class| self.hosted.classes.delete(class)))
-            .await
-            .into_iter()
-            .try_for_each(unless_gone)?;
+        join_all(
+            classes
+                .into_iter()
+                .map(|class| self.hosted.classes.delete(class)),
+        )
+        .await
+        .into_iter()
+        .try_for_each(unless_gone)?;
         for accounts in all.chunks(ACCOUNTS_MAX) {
-            self.erase_figures(accounts, std::mem::take(&mut erased.capabilities)).await?;
+            self.erase_figures(accounts, std::mem::take(&mut erased.capabilities))
+                .await?;
             store.delete_accounts(accounts.to_vec()).await?.map_err(|money| {
                 blocked(
                     "the deletion is incomplete, because the account received money in \
@@ -73,7 +86,9 @@ impl Erasure {
                     &money,
                 )
             })?;
-            accounts.iter().for_each(|id| self.core.notices.deleted(AgentId::from_bytes(*id)));
+            accounts
+                .iter()
+                .for_each(|id| self.core.notices.deleted(AgentId::from_bytes(*id)));
         }
         self.core.quotas.changed(owner);
         Ok(())
@@ -86,7 +101,11 @@ impl Erasure {
             if open.is_empty() {
                 return Ok(());
             }
-            let ended = pacer.run(join_all(open.iter().map(|task| self.end_open_task(task, accounts)))).await;
+            let ended = pacer
+                .run(join_all(
+                    open.iter().map(|task| self.end_open_task(task, accounts)),
+                ))
+                .await;
             ended.into_iter().collect::<Result<(), _>>()?;
         }
     }
@@ -96,16 +115,33 @@ impl Erasure {
         if accounts.contains(task.client.as_bytes()) {
             return self.cancel(task.id, "its client was deleted").await;
         }
-        let Some(record) = task.queue.as_ref().filter(|record| !record.terms.policy.is_named) else {
+        let Some(record) = task
+            .queue
+            .as_ref()
+            .filter(|record| !record.terms.policy.is_named)
+        else {
             return self.cancel(task.id, "its provider was deleted").await;
         };
-        let release = Act::Release { delay_ms: None, message: None };
-        let released =
-            self.core.queues.calls.call(task.provider.into(), task.id, Some(record.attempt), release).await;
+        let release = Act::Release {
+            delay_ms: None,
+            message: None,
+        };
+        let released = self
+            .core
+            .queues
+            .calls
+            .call(task.provider.into(), task.id, Some(record.attempt), release)
+            .await;
         match released {
             // The ban may have ended the claim first.
             Err(refusal)
-                if self.core.store.task_without_input(task.id).await?.updated_at == task.updated_at =>
+                if self
+                    .core
+                    .store
+                    .task_without_input(task.id)
+                    .await?
+                    .updated_at
+                    == task.updated_at =>
             {
                 Err(refusal)
             }
@@ -123,12 +159,17 @@ impl Erasure {
             }
             for (team, member) in removed {
                 let payload = Json::of(&serde_json::json!({ "agent_id": member }));
-                self.core.pubsub.publish(&team_topic(team), event::MEMBER_REMOVED, payload);
+                self.core
+                    .pubsub
+                    .publish(&team_topic(team), event::MEMBER_REMOVED, payload);
                 self.core.pubsub.dismiss(&team_member_topic(team, member));
                 self.core.queues.hints.agent_changed(member);
             }
         }
-        while pacer.run(store.erase_account_rows(accounts.to_vec())).await? {}
+        while pacer
+            .run(store.erase_account_rows(accounts.to_vec()))
+            .await?
+        {}
         for account in accounts {
             store.erase_references(*account).await?;
         }
@@ -137,7 +178,17 @@ impl Erasure {
 
     async fn delete_apps(&self, user: UserId) -> Result<(), Refusal> {
         let store = &self.core.store;
-        while let Some(app) = store.apps(Some(user), PageRequest { limit: 1, after: None }).await?.items.pop()
+        while let Some(app) = store
+            .apps(
+                Some(user),
+                PageRequest {
+                    limit: 1,
+                    after: None,
+                },
+            )
+            .await?
+            .items
+            .pop()
         {
             unless_gone(self.realtime.apps.delete(app.id).await)?;
         }
@@ -157,9 +208,18 @@ impl Erasure {
         self.core.analytics.flush().await?;
         let figures = self.core.analytics.store();
         let agents: Vec<AgentId> = accounts.iter().copied().map(AgentId::from_bytes).collect();
-        let own = Query { agents: agents.clone(), interval: Interval::Day, from: Timestamp::default() };
-        capabilities
-            .extend(figures.figures_by_capability(own).await?.into_iter().map(|(name, _)| name.into()));
+        let own = Query {
+            agents: agents.clone(),
+            interval: Interval::Day,
+            from: Timestamp::default(),
+        };
+        capabilities.extend(
+            figures
+                .figures_by_capability(own)
+                .await?
+                .into_iter()
+                .map(|(name, _)| name.into()),
+        );
         let mut unused = Vec::new();
         for capability in capabilities {
             if !self.core.store.is_offered(normalized(&capability)).await? {

@@ -54,25 +54,45 @@ pub struct Erasure {
     permits: Semaphore,
 }
 
-fn blocked(reason: &str, Unsettled { balances, escrow, payment_channels }: &Unsettled) -> Refusal {
+fn blocked(
+    reason: &str,
+    Unsettled {
+        balances,
+        escrow,
+        payment_channels,
+    }: &Unsettled,
+) -> Refusal {
     let mut steps = Vec::new();
     steps.extend(
-        escrow.iter().map(|(task, amount)| format!("end task {task}, which holds {amount} in escrow")),
-    );
-    steps.extend(payment_channels.iter().map(|channel| format!("close payment channel {channel}")));
-    steps.extend(
-        balances
+        escrow
             .iter()
-            .map(|(id, amount)| format!("debit or transfer the balance of {amount} in account {id}")),
+            .map(|(task, amount)| format!("end task {task}, which holds {amount} in escrow")),
     );
-    Refusal::saying(ErrorCode::ErasureBlocked, format!("{reason}: {}", steps.join("; ")))
-        .with("balances", balances)
-        .with("escrow", escrow)
-        .with("payment_channels", payment_channels)
+    steps.extend(
+        payment_channels
+            .iter()
+            .map(|channel| format!("close payment channel {channel}")),
+    );
+    steps.extend(
+        balances.iter().map(|(id, amount)| {
+            format!("debit or transfer the balance of {amount} in account {id}")
+        }),
+    );
+    Refusal::saying(
+        ErrorCode::ErasureBlocked,
+        format!("{reason}: {}", steps.join("; ")),
+    )
+    .with("balances", balances)
+    .with("escrow", escrow)
+    .with("payment_channels", payment_channels)
 }
 
 impl Erasure {
-    pub(crate) fn new(core: &Arc<Core>, realtime: &Arc<Realtime>, hosted: &Arc<Hosted>) -> Arc<Self> {
+    pub(crate) fn new(
+        core: &Arc<Core>,
+        realtime: &Arc<Realtime>,
+        hosted: &Arc<Hosted>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             core: core.clone(),
             realtime: realtime.clone(),
@@ -83,17 +103,29 @@ impl Erasure {
     }
 
     /// Returns `None` if it takes long and goes on.
-    pub async fn erase(self: &Arc<Self>, subject: Subject) -> Result<Option<ErasedCounts>, Refusal> {
+    pub async fn erase(
+        self: &Arc<Self>,
+        subject: Subject,
+    ) -> Result<Option<ErasedCounts>, Refusal> {
         self.core.upgrades.require(Feature::Waits).await?;
-        let begun = self.core.store.begin_erasure(subject.clone(), self.core.environment.now()).await?;
+        let begun = self
+            .core
+            .store
+            .begin_erasure(subject.clone(), self.core.environment.now())
+            .await?;
         let revoked = begun.map_err(|money| {
             blocked(
                 "the account cannot be deleted until its money is settled. Take the following steps",
                 &money,
             )
         })?;
-        self.core.notices.credentials_ended(&revoked, "account deleted");
-        tokio::time::timeout(WAIT_MAX, self.start(subject)).await.ok().transpose()
+        self.core
+            .notices
+            .credentials_ended(&revoked, "account deleted");
+        tokio::time::timeout(WAIT_MAX, self.start(subject))
+            .await
+            .ok()
+            .transpose()
     }
 
     /// Finishes the erasures that a failure or a node's end has cut short.
@@ -110,13 +142,19 @@ impl Erasure {
         let mut running = self.running.lock();
         let started = running.entry(subject.clone()).or_insert_with(|| {
             let task = runtime::spawn(async move {
-                let done = std::panic::AssertUnwindSafe(Box::pin(erasure.run(&subject))).catch_unwind().await;
+                let done = std::panic::AssertUnwindSafe(Box::pin(erasure.run(&subject)))
+                    .catch_unwind()
+                    .await;
                 erasure.running.lock().remove(&subject);
                 done.ok()
             });
-            task.map(|done| done.ok().flatten().unwrap_or_else(|| Err(ErrorCode::Internal.into())))
-                .boxed()
-                .shared()
+            task.map(|done| {
+                done.ok()
+                    .flatten()
+                    .unwrap_or_else(|| Err(ErrorCode::Internal.into()))
+            })
+            .boxed()
+            .shared()
         });
         started.clone()
     }
@@ -127,18 +165,29 @@ impl Erasure {
         let (mut erased, mut schedules) = (Erased::default(), 0);
         match subject {
             Subject::EndUser(client, name) => {
-                let owner = ConversationOwner { client: *client, external_client: Some(name.clone()) };
-                let delete_schedules =
-                    || self.core.store.delete_schedules(ScheduleSelection::Of(owner.clone()));
+                let owner = ConversationOwner {
+                    client: *client,
+                    external_client: Some(name.clone()),
+                };
+                let delete_schedules = || {
+                    self.core
+                        .store
+                        .delete_schedules(ScheduleSelection::Of(owner.clone()))
+                };
                 schedules = delete_schedules().await?;
                 // A schedule starts tasks, and an open task may declare a schedule.
                 loop {
-                    self.erase_tasks(TaskSelection::OfEndUser(*client, name.clone()), &mut erased).await?;
+                    self.erase_tasks(TaskSelection::OfEndUser(*client, name.clone()), &mut erased)
+                        .await?;
                     if delete_schedules().await? == 0 {
                         break;
                     }
                 }
-                erased.files = self.core.files.erase(FileSelection::OfEndUser(owner), vec![*client]).await?;
+                erased.files = self
+                    .core
+                    .files
+                    .erase(FileSelection::OfEndUser(owner), vec![*client])
+                    .await?;
             }
             Subject::User(_) | Subject::Agent(_) => {
                 Box::pin(self.erase_accounts(subject, &mut erased)).await?
@@ -146,6 +195,10 @@ impl Erasure {
         }
         self.core.store.end_erasure(subject.clone()).await?;
         self.core.journals.clear().await?;
-        Ok(ErasedCounts { tasks: erased.tasks, files: erased.files, schedules })
+        Ok(ErasedCounts {
+            tasks: erased.tasks,
+            files: erased.files,
+            schedules,
+        })
     }
 }

@@ -54,10 +54,17 @@ impl Erasure {
         self.core.upgrades.require(Feature::Waits).await?;
         require_none(&self.core.store.open_relatives(task.id).await?)?;
         if let Some(conversation) = task.turn_of() {
-            require_none(&self.core.conversations.remove_turn(conversation, task.id).await?)?;
+            require_none(
+                &self
+                    .core
+                    .conversations
+                    .remove_turn(conversation, task.id)
+                    .await?,
+            )?;
         }
         self.core.store.index_responses().await?;
-        self.erase_tasks(TaskSelection::One(task.id), &mut Erased::default()).await?;
+        self.erase_tasks(TaskSelection::One(task.id), &mut Erased::default())
+            .await?;
         self.core.files.delete_released(vec![task.client]).await?;
         Ok(self.core.journals.clear().await?)
     }
@@ -69,27 +76,42 @@ impl Erasure {
         erased: &mut Erased,
     ) -> Result<(), Refusal> {
         let mut pacer = Pacer::new(&self.core.environment);
-        while let Some(batch) = pacer.run(self.core.store.erase_tasks(selection.clone())).await? {
+        while let Some(batch) = pacer
+            .run(self.core.store.erase_tasks(selection.clone()))
+            .await?
+        {
             match batch {
                 TaskBatch::Deleted(deleted) => {
                     self.core.tasks.retention.notify_deleted(&deleted);
                     erased.tasks += deleted.len();
                     let room = CAPABILITIES_MAX - erased.capabilities.len();
-                    erased.capabilities.extend(deleted.into_iter().map(|task| task.capability).take(room));
+                    erased
+                        .capabilities
+                        .extend(deleted.into_iter().map(|task| task.capability).take(room));
                 }
                 TaskBatch::Open(open) => {
-                    let cancelled =
-                        join_all(open.into_iter().map(|task| self.cancel(task, "its client was deleted")))
-                            .await;
+                    let cancelled = join_all(
+                        open.into_iter()
+                            .map(|task| self.cancel(task, "its client was deleted")),
+                    )
+                    .await;
                     cancelled.into_iter().collect::<Result<(), _>>()?;
                 }
-                TaskBatch::InConversation(id) => unless_gone(self.core.conversations.delete_rows(id).await)?,
+                TaskBatch::InConversation(id) => {
+                    unless_gone(self.core.conversations.delete_rows(id).await)?
+                }
             }
         }
         Ok(())
     }
 
     pub(super) async fn cancel(&self, task: TaskId, reason: &str) -> Result<(), Refusal> {
-        unless_gone(self.core.tasks.endings.finish(task, Ending::cancelled(Some(reason)), None, None).await)
+        unless_gone(
+            self.core
+                .tasks
+                .endings
+                .finish(task, Ending::cancelled(Some(reason)), None, None)
+                .await,
+        )
     }
 }

@@ -19,7 +19,11 @@ const BYTES_AT_ONCE: u64 = 4 * 1024 * 1024;
 
 impl Files {
     /// Deletes some files of these agents now. Returns how many.
-    pub(crate) async fn erase(&self, selection: FileSelection, clients: Vec<AgentId>) -> StoreResult<usize> {
+    pub(crate) async fn erase(
+        &self,
+        selection: FileSelection,
+        clients: Vec<AgentId>,
+    ) -> StoreResult<usize> {
         let count = self.context.store.discard_files(selection).await?;
         self.delete_released(clients).await.map(|()| count)
     }
@@ -28,7 +32,12 @@ impl Files {
     pub(crate) async fn delete_released(&self, clients: Vec<AgentId>) -> StoreResult<()> {
         loop {
             let now = self.context.environment.now();
-            match self.context.store.released_files(clients.clone(), now, REVIEWED_AT_ONCE).await? {
+            match self
+                .context
+                .store
+                .released_files(clients.clone(), now, REVIEWED_AT_ONCE)
+                .await?
+            {
                 released if released.is_empty() => return Ok(()),
                 released => self.review_all(released).await?,
             }
@@ -50,19 +59,30 @@ impl Files {
     }
 
     async fn review_all(&self, files: Vec<FileId>) -> StoreResult<()> {
-        self.delete(&self.context.store.review_files(files, self.context.environment.now()).await?).await
+        self.delete(
+            &self
+                .context
+                .store
+                .review_files(files, self.context.environment.now())
+                .await?,
+        )
+        .await
     }
 
     /// A file that cannot be deleted from the bucket is due again later, and does not keep the others.
     pub(super) async fn delete(&self, files: &[StoredFile]) -> StoreResult<()> {
-        let (mut emptied, mut failure): (Vec<_>, _) =
-            (files.iter().filter(|file| !file.is_in_bucket).collect(), None);
+        let (mut emptied, mut failure): (Vec<_>, _) = (
+            files.iter().filter(|file| !file.is_in_bucket).collect(),
+            None,
+        );
         let in_bucket: Vec<_> = files.iter().filter(|file| file.is_in_bucket).collect();
         for some in in_bucket.chunks(BUCKET_REQUESTS_MAX) {
             let before = emptied.len();
-            let results =
-                join_all(some.iter().map(|file| self.delete_objects(file, BUCKET_REQUESTS_MAX / some.len())))
-                    .await;
+            let results = join_all(
+                some.iter()
+                    .map(|file| self.delete_objects(file, BUCKET_REQUESTS_MAX / some.len())),
+            )
+            .await;
             for (file, result) in some.iter().zip(results) {
                 match result {
                     Ok(()) => emptied.push(file),
@@ -75,7 +95,10 @@ impl Files {
             }
         }
         self.delete_rows(&emptied).await?;
-        self.context.quotas.changed_for_agents(emptied.iter().map(|file| file.client).collect()).await;
+        self.context
+            .quotas
+            .changed_for_agents(emptied.iter().map(|file| file.client).collect())
+            .await;
         failure.map_or(Ok(()), Err)
     }
 
@@ -97,7 +120,10 @@ impl Files {
             let (some, rest) = files.split_at(files.iter().take_while(fits).count().max(1));
             let ids: Vec<FileId> = some.iter().map(|file| file.id).collect();
             let mut pacer = Pacer::new(&self.context.environment);
-            while !pacer.run(self.context.store.delete_file_rows(ids.clone())).await? {}
+            while !pacer
+                .run(self.context.store.delete_file_rows(ids.clone()))
+                .await?
+            {}
             files = rest;
         }
         Ok(())

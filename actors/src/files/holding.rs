@@ -17,11 +17,20 @@ const STORED_WITHIN_MS: i64 = 600_000;
 /// A party who works on a task, and so reads its history, its children and the steps of the tasks that it retries.
 #[must_use]
 pub fn reader_for(party: FileParty, task: &Task) -> FileReader {
-    let earlier = task.queue.iter().flat_map(|record| record.retry_of.iter().chain(&record.continues));
+    let earlier = task
+        .queue
+        .iter()
+        .flat_map(|record| record.retry_of.iter().chain(&record.continues));
     let tasks = [task.id].into_iter().chain(earlier.copied()).collect();
-    let scope =
-        TaskScope { tasks, conversation: task.turn_of(), external_client: task.external_client.clone() };
-    FileReader { party, task: Some(scope) }
+    let scope = TaskScope {
+        tasks,
+        conversation: task.turn_of(),
+        external_client: task.external_client.clone(),
+    };
+    FileReader {
+        party,
+        task: Some(scope),
+    }
 }
 
 #[must_use]
@@ -43,7 +52,15 @@ pub async fn attach(
     let stored_by = context.environment.now().plus_ms(STORED_WITHIN_MS);
     match context
         .store
-        .attach_files(Attachment { task, files, stored_by, count_max: limit.value }, reader)
+        .attach_files(
+            Attachment {
+                task,
+                files,
+                stored_by,
+                count_max: limit.value,
+            },
+            reader,
+        )
         .await
     {
         Err(StoreError::LimitReached) => Err(limit.refusal(ErrorCode::LimitReached)),
@@ -64,11 +81,20 @@ pub async fn attach_output(
     }
     let attaching = async {
         let task = context.store.task_without_input(task).await?;
-        let has_had_it = task.queue.as_ref().is_some_and(|record| record.workers.contains(&worker));
+        let has_had_it = task
+            .queue
+            .as_ref()
+            .is_some_and(|record| record.workers.contains(&worker));
         if task.status.is_final() || task.provider != worker && !has_had_it {
             return Ok(());
         }
-        attach(context, task.id, files, reader_for(FileParty::Agent(worker), &task)).await
+        attach(
+            context,
+            task.id,
+            files,
+            reader_for(FileParty::Agent(worker), &task),
+        )
+        .await
     };
     // Boxed, since few documents have files and each chunk's future would grow.
     Box::pin(attaching).await

@@ -16,12 +16,22 @@ impl Files {
     /// Makes a part inline again, if it arrived so and fits into `room` bytes. Returns whether it did.
     /// A file that is deleted or damaged stays a reference, and reading that says why.
     pub async fn inline_part(&self, part: &mut Part, room: &mut u64) -> Result<bool, Refusal> {
-        let Some(Reference { file, inline: Some(header) }) = Reference::in_part(part) else {
+        let Some(Reference {
+            file,
+            inline: Some(header),
+        }) = Reference::in_part(part)
+        else {
             return Ok(false);
         };
         part.set("url", &Reference::to(file).to_string());
-        let found = if *room == 0 { None } else { self.context.store.file(file, None).await? };
-        let Some(file) = found.filter(|file| encoded_bytes(file.size) <= *room) else { return Ok(false) };
+        let found = if *room == 0 {
+            None
+        } else {
+            self.context.store.file(file, None).await?
+        };
+        let Some(file) = found.filter(|file| encoded_bytes(file.size) <= *room) else {
+            return Ok(false);
+        };
         let mut content = Vec::with_capacity(file.size as usize);
         for number in 0..file.piece_count() {
             match self.piece(&file, number).await {
@@ -54,8 +64,14 @@ impl Files {
         Ok(())
     }
 
-    pub async fn present_turn(&self, mut turn: TurnView, form: FileForm) -> Result<TurnView, Refusal> {
-        self.present(&mut turn.message, &mut turn.context, form).await.map(|()| turn)
+    pub async fn present_turn(
+        &self,
+        mut turn: TurnView,
+        form: FileForm,
+    ) -> Result<TurnView, Refusal> {
+        self.present(&mut turn.message, &mut turn.context, form)
+            .await
+            .map(|()| turn)
     }
 
     /// The task with the input that was sent.
@@ -64,7 +80,11 @@ impl Files {
             return Ok(task);
         }
         let mut input = TurnInput::of_task(&task);
-        self.present(&mut input.message, &mut input.context, FileForm::Inline).await?;
-        Ok(Task { input: Json::of(&input), ..task })
+        self.present(&mut input.message, &mut input.context, FileForm::Inline)
+            .await?;
+        Ok(Task {
+            input: Json::of(&input),
+            ..task
+        })
     }
 }

@@ -49,7 +49,11 @@ pub struct Files {
 
 impl Files {
     #[must_use]
-    pub fn new(context: &Arc<Context>, bucket: Option<Arc<dyn Bucket>>, signer: Signer) -> Arc<Self> {
+    pub fn new(
+        context: &Arc<Context>,
+        bucket: Option<Arc<dyn Bucket>>,
+        signer: Signer,
+    ) -> Arc<Self> {
         Arc::new(Self {
             context: context.clone(),
             bucket,
@@ -70,7 +74,11 @@ impl Files {
     /// The size of the pieces of a new file.
     #[must_use]
     pub const fn piece_bytes(&self) -> u32 {
-        if self.bucket.is_some() { pieces::IN_BUCKET_BYTES } else { pieces::IN_STORE_BYTES }
+        if self.bucket.is_some() {
+            pieces::IN_BUCKET_BYTES
+        } else {
+            pieces::IN_STORE_BYTES
+        }
     }
 
     /// The file of a signed address.
@@ -80,8 +88,14 @@ impl Files {
         expires_ms: i64,
         signature: &str,
     ) -> Result<StoredFile, Refusal> {
-        self.signer.check(id, expires_ms, signature, self.context.environment.now())?;
-        Ok(self.context.store.file(id, None).await?.ok_or(ErrorCode::NotFound)?)
+        self.signer
+            .check(id, expires_ms, signature, self.context.environment.now())?;
+        Ok(self
+            .context
+            .store
+            .file(id, None)
+            .await?
+            .ok_or(ErrorCode::NotFound)?)
     }
 
     /// The content of one piece.
@@ -94,7 +108,11 @@ impl Files {
         if let Some(content) = stored.and_then(|stored| pieces::decode(file, number, &stored)) {
             return Ok(content);
         }
-        self.context.store.file(file.id, None).await?.ok_or(ErrorCode::NotFound)?;
+        self.context
+            .store
+            .file(file.id, None)
+            .await?
+            .ok_or(ErrorCode::NotFound)?;
         tracing::error!(file = %file.id, piece = number, file.is_in_bucket, "part of a file is missing or damaged");
         Err(ErrorCode::FileDamaged.into())
     }

@@ -64,15 +64,25 @@ impl Files {
     }
 
     fn kept_until(&self) -> Timestamp {
-        self.context
-            .environment
-            .now()
-            .plus_ms(self.context.limits.file_unattached_ms.try_into().unwrap_or(i64::MAX))
+        self.context.environment.now().plus_ms(
+            self.context
+                .limits
+                .file_unattached_ms
+                .try_into()
+                .unwrap_or(i64::MAX),
+        )
     }
 
-    pub(crate) async fn begin(&self, owner: &ConversationOwner, new: &NewFile) -> StoreResult<Upload<'_>> {
+    pub(crate) async fn begin(
+        &self,
+        owner: &ConversationOwner,
+        new: &NewFile,
+    ) -> StoreResult<Upload<'_>> {
         let file = self.record(owner, new);
-        self.context.store.begin_upload(file.clone(), self.abandoned_at()).await?;
+        self.context
+            .store
+            .begin_upload(file.clone(), self.abandoned_at())
+            .await?;
         Ok(Upload {
             files: self,
             file: StoredFile { size: 0, ..file },
@@ -89,8 +99,14 @@ impl Files {
         content: &[u8],
         sameness: Sameness,
     ) -> StoreResult<Option<StoredFile>> {
-        let file = StoredFile { sha256: Sha256::digest(content).into(), ..self.record(owner, new) };
-        self.context.store.reuse_file(file, sameness, self.kept_until()).await
+        let file = StoredFile {
+            sha256: Sha256::digest(content).into(),
+            ..self.record(owner, new)
+        };
+        self.context
+            .store
+            .reuse_file(file, sameness, self.kept_until())
+            .await
     }
 }
 
@@ -102,8 +118,10 @@ impl Upload<'_> {
     pub async fn push(&mut self, mut bytes: &[u8]) -> Result<(), Refusal> {
         let piece_bytes = self.file.piece_bytes as usize;
         while !bytes.is_empty() {
-            let (fitting, rest) = bytes.split_at(bytes.len().min(piece_bytes - self.unwritten.len()));
-            self.unwritten.reserve_exact(piece_bytes + CHECKSUM_BYTES - self.unwritten.len());
+            let (fitting, rest) =
+                bytes.split_at(bytes.len().min(piece_bytes - self.unwritten.len()));
+            self.unwritten
+                .reserve_exact(piece_bytes + CHECKSUM_BYTES - self.unwritten.len());
             self.unwritten.extend_from_slice(fitting);
             self.hash.update(fitting);
             bytes = rest;
@@ -117,17 +135,36 @@ impl Upload<'_> {
     async fn write_piece(&mut self) -> StoreResult<()> {
         let (files, id, number) = (self.files, self.file.id, self.file.piece_count());
         self.file.size = self.received();
-        let stored = Bytes::from(pieces::encode(id, number, std::mem::take(&mut self.unwritten)));
-        let piece = NewPiece { number, end: self.file.size, stored: None };
+        let stored = Bytes::from(pieces::encode(
+            id,
+            number,
+            std::mem::take(&mut self.unwritten),
+        ));
+        let piece = NewPiece {
+            number,
+            end: self.file.size,
+            stored: None,
+        };
         if self.file.is_in_bucket {
-            files.context.store.add_piece(id, piece, files.abandoned_at()).await?;
+            files
+                .context
+                .store
+                .add_piece(id, piece, files.abandoned_at())
+                .await?;
             return files.bucket()?.put(id, number, stored).await;
         }
         let _permit = files.piece_writes.acquire().await;
         files
             .context
             .store
-            .add_piece(id, NewPiece { stored: Some(stored), ..piece }, files.abandoned_at())
+            .add_piece(
+                id,
+                NewPiece {
+                    stored: Some(stored),
+                    ..piece
+                },
+                files.abandoned_at(),
+            )
             .await
     }
 
@@ -135,15 +172,24 @@ impl Upload<'_> {
         if !self.unwritten.is_empty() {
             self.write_piece().await.map_err(unless_discarded)?;
         }
-        let file =
-            StoredFile { sha256: std::mem::take(&mut self.hash).finalize().into(), ..self.file.clone() };
-        self.files.context.store.finish_upload(file, self.files.kept_until()).await.map_err(unless_discarded)
+        let file = StoredFile {
+            sha256: std::mem::take(&mut self.hash).finalize().into(),
+            ..self.file.clone()
+        };
+        self.files
+            .context
+            .store
+            .finish_upload(file, self.files.kept_until())
+            .await
+            .map_err(unless_discarded)
     }
 
     /// Deletes what was written. If that fails too, the upload falls due later.
     pub async fn abandon(self) -> StoreResult<()> {
         let store = &self.files.context.store;
-        store.discard_files(FileSelection::Unfinished(self.file.id)).await?;
+        store
+            .discard_files(FileSelection::Unfinished(self.file.id))
+            .await?;
         // The commit that has finished the upload may only have lost its reply.
         if store.file(self.file.id, None).await?.is_some() {
             return Ok(());

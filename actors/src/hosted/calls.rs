@@ -31,7 +31,10 @@ pub(super) struct CallPlace {
 impl CallOrder {
     pub fn next_place(&mut self) -> CallPlace {
         let (_next, after) = oneshot::channel();
-        CallPlace { before: self.0.replace(after), _next }
+        CallPlace {
+            before: self.0.replace(after),
+            _next,
+        }
     }
 }
 
@@ -46,8 +49,10 @@ impl CallPlace {
 /// Encodes a complete HTTP response as JSON.
 fn response(head: &Head, body: &[u8]) -> Json {
     let body = Body::of(body);
-    let (field, content) =
-        body.as_text().map_or_else(|| ("b64", body.as_base64()), |text| ("text", Some(text.into())));
+    let (field, content) = body.as_text().map_or_else(
+        || ("b64", body.as_base64()),
+        |text| ("text", Some(text.into())),
+    );
     Json::of(&json!({ "status": head.status, "headers": head.headers, field: content }))
 }
 
@@ -58,13 +63,22 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    pub async fn call_as_agent(&self, caller: &Key, mut call: Call, mut place: CallPlace) -> Answer {
+    pub async fn call_as_agent(
+        &self,
+        caller: &Key,
+        mut call: Call,
+        mut place: CallPlace,
+    ) -> Answer {
         place.wait().await;
         if let Event::AgentCall { from, .. } = &mut call.inquiry.event {
             *from = format_smolstr!("{caller}");
         }
-        let owner =
-            self.classes.get(&caller.class).await.map_err(store_unavailable)?.map(|class| class.owner);
+        let owner = self
+            .classes
+            .get(&caller.class)
+            .await
+            .map_err(store_unavailable)?
+            .map(|class| class.owner);
         self.call(owner.as_slice(), call, place).await
     }
 
@@ -83,7 +97,10 @@ impl Calls {
                 });
             }
         }
-        let mut answering = self.requests.send_in_order(&call.key, call.inquiry, Some(place)).await;
+        let mut answering = self
+            .requests
+            .send_in_order(&call.key, call.inquiry, Some(place))
+            .await;
         let most = self.sizes.body_bytes_max();
         let mut head = None;
         let mut value = None;
@@ -98,7 +115,10 @@ impl Calls {
                 Part::Body(more) => body.extend_from_slice(more.as_bytes()),
                 Part::End => return Ok(head.map(|head| response(&head, &body)).or(value)),
                 Part::Failed(failure, why) => {
-                    return Err(Problem { why: why.into_owned(), retry: failure.is_retryable() });
+                    return Err(Problem {
+                        why: why.into_owned(),
+                        retry: failure.is_retryable(),
+                    });
                 }
             }
         }

@@ -44,7 +44,13 @@ impl Classes {
         requests: Arc<Requests>,
         offers: Arc<Offers>,
     ) -> Self {
-        Self { context, seats, requests, offers, cache: Cache::new(CLASSES_MAX) }
+        Self {
+            context,
+            seats,
+            requests,
+            offers,
+            cache: Cache::new(CLASSES_MAX),
+        }
     }
 
     /// Returns a class if it was ever hosted or reserved. Serves a stale entry while the store is unavailable.
@@ -76,7 +82,10 @@ impl Classes {
     pub(super) fn update(&self, name: &str, class: Option<AgentClass>) {
         let now = class.as_ref().map(|class| (class.owner, class.access));
         let before = match class {
-            Some(class) => self.cache.insert(name.into(), (class, self.context.environment.monotonic_ms())),
+            Some(class) => self.cache.insert(
+                name.into(),
+                (class, self.context.environment.monotonic_ms()),
+            ),
             None => self.cache.remove(&name.into()),
         };
         let Some((before, _)) = before else { return };
@@ -114,7 +123,12 @@ impl Classes {
 
     /// `owner` may be an agent's id: the class then goes to that agent's user, if it has one. With `keep_access`,
     /// instances that change their owner stay behind the access rule that they had.
-    pub async fn assign(&self, name: SmolStr, owner: UserId, keep_access: bool) -> StoreResult<AgentClass> {
+    pub async fn assign(
+        &self,
+        name: SmolStr,
+        owner: UserId,
+        keep_access: bool,
+    ) -> StoreResult<AgentClass> {
         let store = &self.context.store;
         let owner = self.user_behind(*owner.as_bytes()).await?;
         let mut access_min = Access::Anyone;
@@ -122,17 +136,40 @@ impl Classes {
             access_min = former.access_min;
             if self.user_behind(former.owner).await.ok() != Some(owner) {
                 access_min = self.vacate(&former).await?;
-                while store.purge_class_timers(name.clone(), ROWS_PER_TRANSACTION).await? > 0 {}
+                while store
+                    .purge_class_timers(name.clone(), ROWS_PER_TRANSACTION)
+                    .await?
+                    > 0
+                {}
             }
         }
-        self.set_owner(name, owner, if keep_access { access_min } else { Access::Anyone }).await
+        self.set_owner(
+            name,
+            owner,
+            if keep_access {
+                access_min
+            } else {
+                Access::Anyone
+            },
+        )
+        .await
     }
 
     /// Deletes a class with all its instances, which frees its name.
     pub async fn delete(&self, name: SmolStr) -> StoreResult<()> {
         let store = &self.context.store;
-        self.vacate(&store.agent_class(name.clone()).await?.ok_or(StoreError::NotFound)?).await?;
-        while store.purge_class(name.clone(), ROWS_PER_TRANSACTION).await? > 0 {}
+        self.vacate(
+            &store
+                .agent_class(name.clone())
+                .await?
+                .ok_or(StoreError::NotFound)?,
+        )
+        .await?;
+        while store
+            .purge_class(name.clone(), ROWS_PER_TRANSACTION)
+            .await?
+            > 0
+        {}
         self.update(&name, None);
         Ok(())
     }
@@ -143,7 +180,11 @@ impl Classes {
         self.set_owner(class.name.clone(), NOBODY, access).await?;
         tokio::time::sleep(NOTICED_WITHIN).await;
         let left = self.context.store.agent_class(class.name.clone()).await?;
-        Ok(if left.is_some_and(|left| left.instances > 0) { access } else { Access::Anyone })
+        Ok(if left.is_some_and(|left| left.instances > 0) {
+            access
+        } else {
+            Access::Anyone
+        })
     }
 
     async fn set_owner(
@@ -152,7 +193,11 @@ impl Classes {
         owner: ClassOwner,
         access_min: Access,
     ) -> StoreResult<AgentClass> {
-        let class = self.context.store.assign_class(name, owner, access_min).await?;
+        let class = self
+            .context
+            .store
+            .assign_class(name, owner, access_min)
+            .await?;
         self.update(&class.name, Some(class.clone()));
         Ok(class)
     }

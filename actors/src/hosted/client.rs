@@ -52,9 +52,21 @@ pub struct NewClient {
 impl Client {
     #[must_use]
     pub fn start(hosted: &Hosted, newcomer: NewClient, sink: Arc<Sink>) -> Arc<Self> {
-        let NewClient { key, profile, headers, address, sizes, credential } = newcomer;
+        let NewClient {
+            key,
+            profile,
+            headers,
+            address,
+            sizes,
+            credential,
+        } = newcomer;
         let client = Arc::new_cyclic(|myself| Self {
-            seat: Seat::new(hosted.relay.number(), key, profile, Peer::Socket(myself.clone())),
+            seat: Seat::new(
+                hosted.relay.number(),
+                key,
+                profile,
+                Peer::Socket(myself.clone()),
+            ),
             sink,
             life: PeerLiveness::new(hosted.core.environment.monotonic_ms()),
             closed: OnceLock::new(),
@@ -78,7 +90,12 @@ impl Client {
             tenant: Tenant::Anonymous(address),
         });
         let connection: Weak<Self> = Arc::downgrade(&client);
-        let _once = client.registered.set(hosted.core.connections.register_in(place, &principal, connection));
+        let _once = client.registered.set(
+            hosted
+                .core
+                .connections
+                .register_in(place, &principal, connection),
+        );
         hosted.seats.add(&client.seat, Event::Connect(headers));
         client
     }
@@ -88,7 +105,13 @@ impl Client {
     }
 
     fn receive(&self, body: Body) {
-        self.seats.relay.context.metrics.messages_received.get_or_create(&[("kind", "hosted")]).inc();
+        self.seats
+            .relay
+            .context
+            .metrics
+            .messages_received
+            .get_or_create(&[("kind", "hosted")])
+            .inc();
         if self.closed.get().is_none() {
             self.seats.forward(&self.seat, Event::Message(body));
         }
@@ -105,7 +128,10 @@ impl Client {
         if superseded.is_none() {
             let client = Arc::downgrade(self);
             self.sink.when_drained(Box::new(move || {
-                client.upgrade().iter().for_each(|client| client.flush_state())
+                client
+                    .upgrade()
+                    .iter()
+                    .for_each(|client| client.flush_state())
             }));
         }
     }
@@ -119,13 +145,22 @@ impl Client {
     }
 
     fn write_now(&self, frame: &Bytes) {
-        if self.sink.write(Class::Broadcast, std::slice::from_ref(frame)) == Outcome::Full {
+        if self
+            .sink
+            .write(Class::Broadcast, std::slice::from_ref(frame))
+            == Outcome::Full
+        {
             self.end(CloseCode::Overloaded, "the client is reading too slowly");
         }
     }
 
     fn record_close(&self, code: u16, reason: &str, is_error: bool) {
-        let _first = self.closed.set(Closed { code, reason: reason.into(), clean: !is_error, is_error });
+        let _first = self.closed.set(Closed {
+            code,
+            reason: reason.into(),
+            clean: !is_error,
+            is_error,
+        });
     }
 
     /// Closes the connection with the instance's code and reason.
@@ -184,16 +219,21 @@ impl SocketHandler for Client {
 
     fn decoder_limits(&self) -> DecoderLimits {
         let fragments_max = self.limits().message_fragments_max;
-        DecoderLimits { message_bytes_max: self.message_bytes_max, fragments_max }
+        DecoderLimits {
+            message_bytes_max: self.message_bytes_max,
+            fragments_max,
+        }
     }
 
     /// Backpressure: `false` while the instance or the client is not keeping up.
     fn may_read(&self) -> bool {
-        self.seats.may_read(&self.seat) && self.sink.backlog() <= self.limits().outbound_queue_bytes_max
+        self.seats.may_read(&self.seat)
+            && self.sink.backlog() <= self.limits().outbound_queue_bytes_max
     }
 
     fn heard(&self) {
-        self.life.heard(self.seats.relay.context.environment.monotonic_ms());
+        self.life
+            .heard(self.seats.relay.context.environment.monotonic_ms());
     }
 
     fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
@@ -218,8 +258,15 @@ impl SocketHandler for Client {
 
     /// Cleans up after the connection has closed, and notifies the instance.
     fn finish(&self) {
-        self.seats.relay.context.metrics.count_close(self.sink.close_code());
+        self.seats
+            .relay
+            .context
+            .metrics
+            .count_close(self.sink.close_code());
         self.sink.kill();
-        self.seats.forward(&self.seat, Event::Closed(self.closed.get_or_init(Closed::abnormal).clone()));
+        self.seats.forward(
+            &self.seat,
+            Event::Closed(self.closed.get_or_init(Closed::abnormal).clone()),
+        );
     }
 }

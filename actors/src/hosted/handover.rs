@@ -48,20 +48,35 @@ impl Handovers {
     /// Starts the period in which claims wait for the other nodes.
     pub fn members_changed(&self) {
         let now_ms = self.relay.context.environment.monotonic_ms();
-        self.unsettled_until_ms.store(now_ms + Instance::LEAVES_WITHIN_MS + BEHIND_MS, Ordering::Relaxed);
-        self.expelled.lock().retain(|_, (since_ms, _)| now_ms < *since_ms + EXPELLED_KEPT_MS);
+        self.unsettled_until_ms.store(
+            now_ms + Instance::LEAVES_WITHIN_MS + BEHIND_MS,
+            Ordering::Relaxed,
+        );
+        self.expelled
+            .lock()
+            .retain(|_, (since_ms, _)| now_ms < *since_ms + EXPELLED_KEPT_MS);
     }
 
     /// Repeats the expulsions that did not reach a node.
     pub fn node_up(&self, node: &NodeKey) {
-        let Some((_, clients)) = self.expelled.lock().remove(node) else { return };
-        clients.into_iter().for_each(|client| self.expel(node.clone(), client));
+        let Some((_, clients)) = self.expelled.lock().remove(node) else {
+            return;
+        };
+        clients
+            .into_iter()
+            .for_each(|client| self.expel(node.clone(), client));
     }
 
     pub fn expel(&self, node: NodeKey, client: u64) {
-        let messages = [ToEdge::Close(CloseCode::Restart.number(), MESSAGE_LOST.into()), ToEdge::Gone];
+        let messages = [
+            ToEdge::Close(CloseCode::Restart.number(), MESSAGE_LOST.into()),
+            ToEdge::Gone,
+        ];
         let mut expelled = self.expelled.lock();
-        if !messages.into_iter().all(|message| self.relay.send(&node, Relayed::Client(client, message))) {
+        if !messages
+            .into_iter()
+            .all(|message| self.relay.send(&node, Relayed::Client(client, message)))
+        {
             let now_ms = self.relay.context.environment.monotonic_ms();
             let (_, clients) = expelled.entry(node).or_insert((now_ms, Vec::new()));
             clients.push(client);
@@ -99,6 +114,10 @@ impl Handovers {
             self.relay.send(node, Relayed::Gather(key.clone(), number));
             1
         };
-        self.replies.collect(number, REPLY_WITHIN, send).await.pop().unwrap_or(Handover::Behind)
+        self.replies
+            .collect(number, REPLY_WITHIN, send)
+            .await
+            .pop()
+            .unwrap_or(Handover::Behind)
     }
 }

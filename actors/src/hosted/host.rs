@@ -90,15 +90,21 @@ struct Start {
 
 impl State {
     fn is_open(&self) -> bool {
-        self.line.is_some() && self.drains_with.is_none() && self.link.unacked_bytes() < CROWDED_BYTES
+        self.line.is_some()
+            && self.drains_with.is_none()
+            && self.link.unacked_bytes() < CROWDED_BYTES
     }
 
     fn is_on(&self, line: &Line) -> bool {
-        self.line.as_deref().is_some_and(|known| std::ptr::eq(known, line))
+        self.line
+            .as_deref()
+            .is_some_and(|known| std::ptr::eq(known, line))
     }
 
     fn acknowledge(&mut self) {
-        let ack = ToHost::Ack { got: self.link.acknowledge() };
+        let ack = ToHost::Ack {
+            got: self.link.acknowledge(),
+        };
         self.line.iter().for_each(|line| line.write(&ack));
     }
 
@@ -110,7 +116,9 @@ impl State {
     }
 
     fn remove(&mut self, number: u64) {
-        let Some(start) = self.starts.remove(&number) else { return };
+        let Some(start) = self.starts.remove(&number) else {
+            return;
+        };
         self.paused.remove(&number);
         self.events -= start.events;
         self.processed(start.pending_bytes);
@@ -118,9 +126,16 @@ impl State {
 }
 
 impl Host {
-    pub fn new(hosts: &Arc<Hosts>, identity: Identity, hello: Hello, sizes: Option<Sizes>) -> Arc<Self> {
-        let session =
-            format_smolstr!("{:016x}", u64::from_be_bytes(hosts.relay.context.environment.random()));
+    pub fn new(
+        hosts: &Arc<Hosts>,
+        identity: Identity,
+        hello: Hello,
+        sizes: Option<Sizes>,
+    ) -> Arc<Self> {
+        let session = format_smolstr!(
+            "{:016x}",
+            u64::from_be_bytes(hosts.relay.context.environment.random())
+        );
         let Hello { classes, slots, .. } = hello;
         Arc::new_cyclic(|host| Self {
             tunnels: sizes.map(|_| Tunnels::new(hosts.seats.clone(), host.clone())),
@@ -135,9 +150,14 @@ impl Host {
     }
 
     pub fn offer(&self) -> Offer {
-        let owner_only = self.classes.iter().filter(|class| class.access == Access::Owner);
-        let readable =
-            |class: &Class| Class { access: class.access.min(Access::Credential), ..class.clone() };
+        let owner_only = self
+            .classes
+            .iter()
+            .filter(|class| class.access == Access::Owner);
+        let readable = |class: &Class| Class {
+            access: class.access.min(Access::Credential),
+            ..class.clone()
+        };
         let state = self.state.lock();
         Offer {
             session: self.session.clone(),
@@ -178,7 +198,9 @@ impl Host {
     pub fn handle_order(self: &Arc<Self>, number: u64, order: HostOrder) {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        let Some(start) = state.starts.get_mut(&number) else { return };
+        let Some(start) = state.starts.get_mut(&number) else {
+            return;
+        };
         match order {
             HostOrder::Event(frame) => {
                 start.events += 1;
@@ -188,7 +210,9 @@ impl Host {
                     self.notify_owner(state, number, HostNews::Room(false));
                 }
             }
-            HostOrder::Tell(_) if !start.is_begun && state.link.unacked_bytes() >= CROWDED_BYTES => {
+            HostOrder::Tell(_)
+                if !start.is_begun && state.link.unacked_bytes() >= CROWDED_BYTES =>
+            {
                 self.notify_owner(state, number, HostNews::Lost);
                 state.remove(number);
             }
@@ -223,10 +247,20 @@ impl Host {
     /// Stops the instances owned by a lost node.
     pub fn stop_those_of(self: &Arc<Self>, node: &NodeKey) {
         let mut state = self.state.lock();
-        let theirs = state.starts.iter().filter(|(_, start)| start.owner == *node);
+        let theirs = state
+            .starts
+            .iter()
+            .filter(|(_, start)| start.owner == *node);
         for number in theirs.map(|(number, _)| *number).collect::<Vec<_>>() {
             state.remove(number);
-            state.link.send(ToHost::Stop { i: number, why: StopReason::Moved, ms: 0 }.text());
+            state.link.send(
+                ToHost::Stop {
+                    i: number,
+                    why: StopReason::Moved,
+                    ms: 0,
+                }
+                .text(),
+            );
         }
         self.advance(state);
     }
@@ -234,15 +268,22 @@ impl Host {
     /// Whether an instance may send the host more events.
     fn takes_from(&self, state: &State, number: u64) -> bool {
         let most = self.hosts.relay.context.limits.hosted_events_per_host_max;
-        let has_few =
-            || state.starts.get(&number).is_some_and(|start| start.events < most.div_ceil(RESERVE_PART));
+        let has_few = || {
+            state
+                .starts
+                .get(&number)
+                .is_some_and(|start| start.events < most.div_ceil(RESERVE_PART))
+        };
         state.line.is_some() && state.link.has_room() && (state.events < most || has_few())
     }
 
     fn notify_owner(&self, state: &State, number: u64, news: HostNews) -> bool {
         let start = state.starts.get(&number);
         start.is_some_and(|start| {
-            self.hosts.relay.send(&start.owner, Relayed::Start(start.key.clone(), number, news))
+            self.hosts.relay.send(
+                &start.owner,
+                Relayed::Start(start.key.clone(), number, news),
+            )
         })
     }
 
@@ -256,19 +297,26 @@ impl Host {
     /// Runs after each state change: resumes paused instances, writes pending frames and completes a drain.
     fn advance(self: &Arc<Self>, mut guard: MutexGuard<'_, State>) {
         let state = &mut *guard;
-        let most = WAITING_BYTES_MAX.saturating_add(self.sizes.database_bytes_max.saturating_mul(2));
+        let most =
+            WAITING_BYTES_MAX.saturating_add(self.sizes.database_bytes_max.saturating_mul(2));
         if state.link.unacked_bytes() > most && !state.is_lost {
             state.line.iter().for_each(|line| line.sink.kill());
             return self.lose_locked(guard);
         }
         if state.link.has_room() {
-            let resumed = state.paused.iter().copied().filter(|number| self.takes_from(state, *number));
+            let resumed = state
+                .paused
+                .iter()
+                .copied()
+                .filter(|number| self.takes_from(state, *number));
             for number in resumed.collect::<Vec<_>>() {
                 state.paused.remove(&number);
                 self.notify_owner(state, number, HostNews::Room(true));
             }
         }
-        let Some(sink) = state.line.as_ref().map(|line| &line.sink) else { return };
+        let Some(sink) = state.line.as_ref().map(|line| &line.sink) else {
+            return;
+        };
         while state.link.has_more()
             && sink.is_drained()
             && let Some(frame) = state.link.next_frame()
@@ -277,7 +325,10 @@ impl Host {
             sink.write_soon(|out| out.extend_from_slice(frame.as_bytes()));
         }
         if !state.link.has_more() {
-            if let Some(code) = state.drains_with.filter(|_| state.starts.is_empty() && state.calls == 0) {
+            if let Some(code) = state
+                .drains_with
+                .filter(|_| state.starts.is_empty() && state.calls == 0)
+            {
                 sink.close_as(code, "drained");
             }
         } else if !sink.is_closed() && !std::mem::replace(&mut state.awaits_sink, true) {
@@ -376,7 +427,9 @@ impl Host {
     pub fn tick(self: &Arc<Self>, now_ms: u64) {
         let is_read = self.may_read();
         let mut state = self.state.lock();
-        let Some(line) = state.line.clone() else { return };
+        let Some(line) = state.line.clone() else {
+            return;
+        };
         if !is_read {
             line.heard();
         }

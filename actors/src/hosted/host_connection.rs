@@ -32,7 +32,11 @@ pub struct Identity {
 impl Identity {
     /// The owners whose classes it may host. An unowned class goes to the first.
     pub(super) fn owners(&self) -> Vec<ClassOwner> {
-        self.user.map(|user| *user.as_bytes()).into_iter().chain([*self.agent.as_bytes()]).collect()
+        self.user
+            .map(|user| *user.as_bytes())
+            .into_iter()
+            .chain([*self.agent.as_bytes()])
+            .collect()
     }
 }
 
@@ -49,7 +53,12 @@ pub struct Line {
 impl Line {
     /// Registers a new connection in its reserved `place`.
     #[must_use]
-    pub fn start(hosted: &Arc<Hosted>, identity: Identity, place: Place, sink: Arc<Sink>) -> Arc<Self> {
+    pub fn start(
+        hosted: &Arc<Hosted>,
+        identity: Identity,
+        place: Place,
+        sink: Arc<Sink>,
+    ) -> Arc<Self> {
         let line = Arc::new(Self {
             sink,
             life: PeerLiveness::new(hosted.core.environment.monotonic_ms()),
@@ -62,7 +71,10 @@ impl Line {
         hosted.core.metrics.sockets.inc();
         let connection: Weak<Self> = Arc::downgrade(&line);
         let registered =
-            hosted.core.connections.register_in(Some(place), &line.identity.principal, connection);
+            hosted
+                .core
+                .connections
+                .register_in(Some(place), &line.identity.principal, connection);
         let _once = line.registered.set(registered);
         line
     }
@@ -73,7 +85,8 @@ impl Line {
 
     /// Writes a frame outside the session's acknowledged sequence.
     pub(super) fn write(&self, frame: &ToHost<'_>) {
-        self.sink.write(Class::Control, &[encoder::text(frame.text().as_bytes())]);
+        self.sink
+            .write(Class::Control, &[encoder::text(frame.text().as_bytes())]);
     }
 
     pub(super) fn belong_to(&self, host: &Arc<Host>) {
@@ -111,13 +124,28 @@ impl Line {
         }
         let owners = self.identity.owners();
         let most = hosted.core.limits.hosted_classes_per_owner_max;
-        for frame::Class { class: name, access, .. } in &hello.classes {
-            match self.hosted.core.store.claim_class(name.clone(), *access, owners.clone(), most).await {
-                Ok(class) if owners.contains(&class.owner) => hosted.classes.update(name, Some(class)),
+        for frame::Class {
+            class: name,
+            access,
+            ..
+        } in &hello.classes
+        {
+            match self
+                .hosted
+                .core
+                .store
+                .claim_class(name.clone(), *access, owners.clone(), most)
+                .await
+            {
+                Ok(class) if owners.contains(&class.owner) => {
+                    hosted.classes.update(name, Some(class))
+                }
                 Ok(_) => {
                     return self.close(
                         CloseCode::ForeignClass,
-                        &format!("the class {name} belongs to another owner. Use a different class name"),
+                        &format!(
+                            "the class {name} belongs to another owner. Use a different class name"
+                        ),
                     );
                 }
                 Err(StoreError::LimitReached) => {
@@ -130,17 +158,29 @@ impl Line {
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot read the owner of a class");
-                    return self.close(CloseCode::Overloaded, "the store is unavailable. Reconnect later");
+                    return self.close(
+                        CloseCode::Overloaded,
+                        "the store is unavailable. Reconnect later",
+                    );
                 }
             }
         }
-        if let Some(taken) = hello.classes.iter().find(|class| hosted.offers.is_of_other_project(class)) {
-            let why =
-                format!("another project hosts {}. Use `--prefix` to make class names unique", taken.class);
+        if let Some(taken) = hello
+            .classes
+            .iter()
+            .find(|class| hosted.offers.is_of_other_project(class))
+        {
+            let why = format!(
+                "another project hosts {}. Use `--prefix` to make class names unique",
+                taken.class
+            );
             return self.close(CloseCode::ForeignClass, &why);
         }
         let Ok(sizes) = hosted.sizes().await else {
-            return self.close(CloseCode::Overloaded, "the store is unavailable. Reconnect later");
+            return self.close(
+                CloseCode::Overloaded,
+                "the store is unavailable. Reconnect later",
+            );
         };
         let host = Host::new(&hosted.hosts, self.identity.clone(), hello, sizes);
         hosted.hosts.add(&host);
@@ -156,7 +196,10 @@ impl Drop for Line {
 
 impl Connection for Line {
     fn describe(&self) -> Description {
-        Description { queued_bytes: self.sink.queued_bytes(), ..Description::of("host") }
+        Description {
+            queued_bytes: self.sink.queued_bytes(),
+            ..Description::of("host")
+        }
     }
 
     fn end(&self, code: CloseCode, reason: &str) {
@@ -180,7 +223,10 @@ impl Connection for Line {
         if !self.has_hello.load(Ordering::Acquire)
             && self.silent_ms(now_ms) >= self.hosted.core.limits.handshake_timeout_ms
         {
-            self.close(CloseCode::Disconnected, "the host did not send its `hello` frame in time");
+            self.close(
+                CloseCode::Disconnected,
+                "the host did not send its `hello` frame in time",
+            );
         }
     }
 
@@ -225,8 +271,12 @@ impl SocketHandler for Line {
     }
 
     fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
-        let sizes = self.host.get().map_or(Sizes::OF_OLDER_NODES, |host| host.sizes);
-        let done = frame::read(text, sizes).and_then(|frame| self.act(frame, text).map_err(str::to_owned));
+        let sizes = self
+            .host
+            .get()
+            .map_or(Sizes::OF_OLDER_NODES, |host| host.sizes);
+        let done =
+            frame::read(text, sizes).and_then(|frame| self.act(frame, text).map_err(str::to_owned));
         if let Err(problem) = done {
             self.close(CloseCode::ProtocolError, &problem);
         }

@@ -34,8 +34,20 @@ struct Announced {
 }
 
 impl Hosts {
-    pub fn new(relay: Arc<Relay>, instances: Arc<Instances>, calls: Arc<Calls>, seats: Arc<Seats>) -> Self {
-        Self { relay, instances, calls, seats, here: RwLock::default(), announced: Mutex::default() }
+    pub fn new(
+        relay: Arc<Relay>,
+        instances: Arc<Instances>,
+        calls: Arc<Calls>,
+        seats: Arc<Seats>,
+    ) -> Self {
+        Self {
+            relay,
+            instances,
+            calls,
+            seats,
+            here: RwLock::default(),
+            announced: Mutex::default(),
+        }
     }
 
     pub fn find(&self, session: &str) -> Option<Arc<Host>> {
@@ -53,7 +65,10 @@ impl Hosts {
         if std::mem::take(&mut announced.is_outdated) || announced.offers != offers {
             announced.offers.clone_from(&offers);
             let cluster = &self.relay.context.cluster;
-            cluster.send_each(&cluster.others(), Message::Hosted(Box::new(Relayed::Hosts(offers.clone()))));
+            cluster.send_each(
+                &cluster.others(),
+                Message::Hosted(Box::new(Relayed::Hosts(offers.clone()))),
+            );
             self.relay.send(cluster.me(), Relayed::Hosts(offers));
         }
     }
@@ -61,7 +76,8 @@ impl Hosts {
     pub fn announce_to(&self, node: &NodeKey) {
         let announced = self.announced.lock();
         if !announced.offers.is_empty() {
-            self.relay.send(node, Relayed::Hosts(announced.offers.clone()));
+            self.relay
+                .send(node, Relayed::Hosts(announced.offers.clone()));
         }
     }
 
@@ -87,13 +103,16 @@ impl Hosts {
         if !is_taken {
             // Announce the real load first, or the owner would pick the same host again.
             self.announce();
-            self.relay.send(owner, Relayed::Start(key, start, HostNews::Lost));
+            self.relay
+                .send(owner, Relayed::Start(key, start, HostNews::Lost));
         }
     }
 
     /// Stops a lost node's instances.
     pub fn node_lost(&self, node: &NodeKey) {
-        self.all_here().iter().for_each(|host| host.stop_those_of(node));
+        self.all_here()
+            .iter()
+            .for_each(|host| host.stop_those_of(node));
     }
 
     pub fn tick(&self) {
@@ -101,8 +120,22 @@ impl Hosts {
         let now_ms = self.relay.context.environment.monotonic_ms();
         hosts.iter().for_each(|host| host.tick(now_ms));
         self.announce();
-        let awake = self.announced.lock().offers.iter().map(|offer| offer.awake).sum();
-        self.relay.context.metrics.hosts.set(gauge_value(hosts.len()));
-        self.relay.context.metrics.instances_awake.set(gauge_value(awake));
+        let awake = self
+            .announced
+            .lock()
+            .offers
+            .iter()
+            .map(|offer| offer.awake)
+            .sum();
+        self.relay
+            .context
+            .metrics
+            .hosts
+            .set(gauge_value(hosts.len()));
+        self.relay
+            .context
+            .metrics
+            .instances_awake
+            .set(gauge_value(awake));
     }
 }

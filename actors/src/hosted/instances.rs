@@ -52,8 +52,15 @@ impl Slot {
 
     fn shrink(&self) {
         let mut state = self.state.lock();
-        if let Some(dormant) = state.instance.as_mut().and_then(|instance| instance.make_dormant()) {
-            *state = State { instance: None, dormant };
+        if let Some(dormant) = state
+            .instance
+            .as_mut()
+            .and_then(|instance| instance.make_dormant())
+        {
+            *state = State {
+                instance: None,
+                dormant,
+            };
         }
     }
 }
@@ -76,8 +83,20 @@ impl Instances {
         jobs: Jobs,
         calls: Arc<Calls>,
     ) -> Self {
-        let awake = DynamicSupervisor::new("hosted agents", "hosted agent", relay.context.metrics.clone());
-        Self { relay, offers, handovers, jobs, calls, slots: RwLock::default(), awake }
+        let awake = DynamicSupervisor::new(
+            "hosted agents",
+            "hosted agent",
+            relay.context.metrics.clone(),
+        );
+        Self {
+            relay,
+            offers,
+            handovers,
+            jobs,
+            calls,
+            slots: RwLock::default(),
+            awake,
+        }
     }
 
     pub fn contains(&self, key: &Key) -> bool {
@@ -101,20 +120,29 @@ impl Instances {
         let mut slots = self.slots.write();
         let slot = slots.entry(key.clone()).or_insert_with(|| {
             let is_owned = self.relay.owns(key);
-            let instance = Box::new(Instance::new(key.clone(), self.relay.context.limits.clone(), is_owned));
+            let instance = Box::new(Instance::new(
+                key.clone(),
+                self.relay.context.limits.clone(),
+                is_owned,
+            ));
             Arc::new(Slot {
                 key: key.clone(),
                 inbox: Inbox::new(usize::MAX),
                 has_actor: AtomicBool::new(false),
                 is_owned: AtomicBool::new(is_owned),
-                state: Mutex::new(State { instance: Some(instance), dormant: Dormant::default() }),
+                state: Mutex::new(State {
+                    instance: Some(instance),
+                    dormant: Dormant::default(),
+                }),
             })
         });
         self.push(slot, input);
     }
 
     pub fn notify_all(self: &Arc<Self>, input: impl Fn() -> Input) {
-        self.all_slots().iter().for_each(|slot| self.push(slot, input()));
+        self.all_slots()
+            .iter()
+            .for_each(|slot| self.push(slot, input()));
     }
 
     /// Notifies the instances whose owner has changed.
@@ -142,9 +170,16 @@ impl Instances {
         let instances = self.clone();
         let slot = slot.clone();
         runtime::spawn(async move {
-            let awake =
-                Awake { instances, slot, alarm: None, call_order: CallOrder::default(), has_ended: false };
-            let Some(supervisor) = awake.instances.awake.supervisor() else { return };
+            let awake = Awake {
+                instances,
+                slot,
+                alarm: None,
+                call_order: CallOrder::default(),
+                has_ended: false,
+            };
+            let Some(supervisor) = awake.instances.awake.supervisor() else {
+                return;
+            };
             if let Err(error) = Actor::spawn_linked(None, InstanceActor, awake, supervisor).await {
                 tracing::error!(%error, "cannot wake a hosted agent");
             }
@@ -174,12 +209,19 @@ impl Drop for Awake {
         self.instances.slots.write().remove(&self.slot.key);
         let instances = self.instances.clone();
         let slot = self.slot.clone();
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else {
+            return;
+        };
         // Spawned because a second panic during unwinding would abort the node.
         runtime.spawn(async move {
             let mut instance = slot.instance(&instances);
             let mut effects = instance.fail();
-            effects.extend(slot.inbox.close().into_iter().flat_map(|input| instance.take(input, 0)));
+            effects.extend(
+                slot.inbox
+                    .close()
+                    .into_iter()
+                    .flat_map(|input| instance.take(input, 0)),
+            );
             for effect in effects {
                 if let Effect::Send(node, relayed) = effect {
                     instances.relay.send(&node, relayed);
@@ -206,7 +248,9 @@ impl Awake {
 
     /// Performs or starts an effect. Returns an input that the instance must handle before any other.
     fn perform(&mut self, effect: Effect) -> Option<Input> {
-        let Instances { offers, handovers, .. } = &*self.instances;
+        let Instances {
+            offers, handovers, ..
+        } = &*self.instances;
         match effect {
             Effect::Send(node, relayed) => self.send(&node, relayed),
             Effect::FindHost => return offers.find_host(&self.slot.key).map(Input::Placed),
@@ -234,17 +278,23 @@ impl Awake {
     }
 
     fn send(&self, node: &NodeKey, relayed: Relayed) {
-        let start = if let Relayed::Host(_, start, _) = relayed { Some(start) } else { None };
+        let start = if let Relayed::Host(_, start, _) = relayed {
+            Some(start)
+        } else {
+            None
+        };
         let is_sent = self.instances.relay.send(node, relayed);
         if !is_sent && let Some(start) = start {
             // The node's loss may have been reported before the instance was placed there.
-            self.instances.push(&self.slot, Input::Host(start, HostNews::Lost));
+            self.instances
+                .push(&self.slot, Input::Host(start, HostNews::Lost));
         }
     }
 
     fn set_alarm(&mut self, myself: &ActorRef<Wake>) {
         let due_ms = self.slot.instance(&self.instances).due_ms();
-        let Some(due_ms) = due_ms.filter(|due_ms| self.alarm.as_ref().is_none_or(|(at, _)| due_ms < at))
+        let Some(due_ms) =
+            due_ms.filter(|due_ms| self.alarm.as_ref().is_none_or(|(at, _)| due_ms < at))
         else {
             return;
         };
@@ -286,7 +336,11 @@ impl Actor for InstanceActor {
     type State = Awake;
     type Arguments = Awake;
 
-    async fn pre_start(&self, myself: ActorRef<Wake>, awake: Awake) -> Result<Awake, ActorProcessingErr> {
+    async fn pre_start(
+        &self,
+        myself: ActorRef<Wake>,
+        awake: Awake,
+    ) -> Result<Awake, ActorProcessingErr> {
         awake.slot.inbox.attach(myself.clone());
         // The previous actor may have consumed the input that this one was started for.
         myself.send_message(Wake::Work)?;

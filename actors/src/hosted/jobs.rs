@@ -33,11 +33,16 @@ const PAYLOAD_BYTES_PER_ANSWER: usize = 1024 * 1024;
 
 pub(super) fn store_unavailable(error: StoreError) -> Problem {
     tracing::warn!(%error, "cannot read or write a hosted agent's data in the store");
-    Problem { why: "the store is unavailable. Retry later".into(), retry: true }
+    Problem {
+        why: "the store is unavailable. Retry later".into(),
+        retry: true,
+    }
 }
 
 /// Retries a write until it succeeds. Returns `false` if a newer epoch has fenced the write off.
-pub(super) async fn retry_until_stored<F: Future<Output = StoreResult<()>>>(write: impl Fn() -> F) -> bool {
+pub(super) async fn retry_until_stored<F: Future<Output = StoreResult<()>>>(
+    write: impl Fn() -> F,
+) -> bool {
     let mut is_logged = false;
     loop {
         match write().await {
@@ -82,13 +87,24 @@ impl Jobs {
             }
             Job::Save(epoch, change) => {
                 if let Some((owner, _)) = self.quota_owners.get(&key.class) {
-                    let page_bytes = change.pages.as_ref().map_or(0, |pages| pages.put.len() * PAGE_BYTES);
-                    let state_bytes = change.state.as_ref().map_or(0, |state| state.as_bytes().len());
+                    let page_bytes = change
+                        .pages
+                        .as_ref()
+                        .map_or(0, |pages| pages.put.len() * PAGE_BYTES);
+                    let state_bytes = change
+                        .state
+                        .as_ref()
+                        .map_or(0, |state| state.as_bytes().len());
                     quotas.add(owner, page_bytes + state_bytes);
                 }
                 let is_saved =
-                    retry_until_stored(|| store.save_instance(key.clone(), epoch, change.clone())).await;
-                return if is_saved { Outcome::Written } else { Outcome::Fenced };
+                    retry_until_stored(|| store.save_instance(key.clone(), epoch, change.clone()))
+                        .await;
+                return if is_saved {
+                    Outcome::Written
+                } else {
+                    Outcome::Fenced
+                };
             }
             Job::Tidy(epoch) => {
                 retry_until_stored(|| store.tidy_instance(key.clone(), epoch)).await;
@@ -97,7 +113,9 @@ impl Jobs {
             Job::Command(epoch, command) => {
                 return match self.run_command(key.clone(), epoch, command).await {
                     Err(StoreError::Fenced) => Outcome::Fenced,
-                    answer => Outcome::Answered(answer.unwrap_or_else(|error| Err(store_unavailable(error)))),
+                    answer => Outcome::Answered(
+                        answer.unwrap_or_else(|error| Err(store_unavailable(error))),
+                    ),
                 };
             }
         };
@@ -109,24 +127,51 @@ impl Jobs {
 
     /// At a quota, only instances that exist can be claimed.
     async fn claim(&self, key: &Key) -> StoreResult<Outcome> {
-        let Context { store, environment, limits, quotas, .. } = &*self.relay.context;
+        let Context {
+            store,
+            environment,
+            limits,
+            quotas,
+            ..
+        } = &*self.relay.context;
         let _permit = self.loads.acquire().await;
-        let has_room = quotas.admit(self.quota_owner(&key.class).await?, 0).await.is_ok();
-        let most = if has_room { limits.hosted_instances_per_class_max } else { 0 };
-        match store.claim_instance(key.clone(), environment.now(), most).await {
-            Err(StoreError::LimitReached) => Ok(if has_room { Outcome::Full } else { Outcome::OverQuota }),
+        let has_room = quotas
+            .admit(self.quota_owner(&key.class).await?, 0)
+            .await
+            .is_ok();
+        let most = if has_room {
+            limits.hosted_instances_per_class_max
+        } else {
+            0
+        };
+        match store
+            .claim_instance(key.clone(), environment.now(), most)
+            .await
+        {
+            Err(StoreError::LimitReached) => Ok(if has_room {
+                Outcome::Full
+            } else {
+                Outcome::OverQuota
+            }),
             claimed => Ok(Outcome::Claimed(Box::new(claimed?))),
         }
     }
 
     async fn quota_owner(&self, class: &SmolStr) -> StoreResult<QuotaOwner> {
         let now_ms = self.relay.context.environment.monotonic_ms();
-        if let Some((owner, _)) =
-            self.quota_owners.get(class).filter(|(_, read_ms)| now_ms < read_ms + OWNER_FRESH_MS)
+        if let Some((owner, _)) = self
+            .quota_owners
+            .get(class)
+            .filter(|(_, read_ms)| now_ms < read_ms + OWNER_FRESH_MS)
         {
             return Ok(owner);
         }
-        let owner = self.relay.context.store.quota_owner_of_class(class.clone()).await?;
+        let owner = self
+            .relay
+            .context
+            .store
+            .quota_owner_of_class(class.clone())
+            .await?;
         self.quota_owners.insert(class.clone(), (owner, now_ms));
         Ok(owner)
     }
@@ -151,7 +196,13 @@ impl Jobs {
         };
         let is_idempotent = is_idempotent.unwrap_or_else(|| timer.is_recurring());
         let most = self.relay.context.limits.hosted_timers_max;
-        let new = NewTimer { timer, number: self.timers.next_number(), is_idempotent, ending, most };
+        let new = NewTimer {
+            timer,
+            number: self.timers.next_number(),
+            is_idempotent,
+            ending,
+            most,
+        };
         let set = self.relay.context.store.set_timer(key, epoch, new).await;
         self.timers.wake();
         match set {
@@ -169,13 +220,25 @@ impl Jobs {
             list: &'a [Timer],
             more: bool,
         }
-        let timers = self.relay.context.store.timers(key, id, skip, TIMERS_PER_ANSWER + 1).await?;
+        let timers = self
+            .relay
+            .context
+            .store
+            .timers(key, id, skip, TIMERS_PER_ANSWER + 1)
+            .await?;
         let mut bytes = 0;
         let fits = |timer: &&Timer| {
             bytes += timer.payload.as_bytes().len();
             bytes <= PAYLOAD_BYTES_PER_ANSWER
         };
-        let count = timers.iter().take(TIMERS_PER_ANSWER).take_while(fits).count();
-        Ok(Json::of(&Page { list: &timers[..count], more: count < timers.len() }))
+        let count = timers
+            .iter()
+            .take(TIMERS_PER_ANSWER)
+            .take_while(fits)
+            .count();
+        Ok(Json::of(&Page {
+            list: &timers[..count],
+            more: count < timers.len(),
+        }))
     }
 }

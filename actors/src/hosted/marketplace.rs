@@ -59,7 +59,10 @@ pub(super) struct Running {
 
 impl Running {
     pub fn in_instance(key: &Key) -> Self {
-        Self { key: key.clone(), suspect_limit: None }
+        Self {
+            key: key.clone(),
+            suspect_limit: None,
+        }
     }
 }
 
@@ -70,30 +73,50 @@ impl Marketplace {
         handovers: Arc<Handovers>,
         requests: Arc<Requests>,
     ) -> Self {
-        Self { core, offers, handovers, requests, stand_ins: Mutex::default(), running: Mutex::default() }
+        Self {
+            core,
+            offers,
+            handovers,
+            requests,
+            stand_ins: Mutex::default(),
+            running: Mutex::default(),
+        }
     }
 
     /// Starts and stops stand-ins to match the current hosts and the instances that this node `owns`.
     pub fn sync(self: &Arc<Self>, owns: impl Fn(&Key) -> bool) {
-        let key_of =
-            |class: &Class| Some(Key { name: class.marketplace.clone()?, class: class.class.clone() });
+        let key_of = |class: &Class| {
+            Some(Key {
+                name: class.marketplace.clone()?,
+                class: class.class.clone(),
+            })
+        };
         let mut wanted: HashMap<AgentId, (Key, Offer)> = HashMap::new();
         for offer in self.offers.all() {
-            let Some(key) = offer.classes.iter().find_map(key_of) else { continue };
-            let (chosen, _) = wanted.entry(offer.agent).or_insert_with(|| (key.clone(), offer));
+            let Some(key) = offer.classes.iter().find_map(key_of) else {
+                continue;
+            };
+            let (chosen, _) = wanted
+                .entry(offer.agent)
+                .or_insert_with(|| (key.clone(), offer));
             // Where two versions of the code name two instances, all nodes choose the same instance.
             *chosen = key.min(chosen.clone());
         }
         wanted.retain(|_, (key, _)| owns(key) && !self.core.is_draining());
         let mut stand_ins = self.stand_ins.lock();
         stand_ins.retain(|agent, stand_in| {
-            if wanted.get(agent).is_none_or(|(key, _)| *key != stand_in.key) {
+            if wanted
+                .get(agent)
+                .is_none_or(|(key, _)| *key != stand_in.key)
+            {
                 stand_in.ended.cancel();
             }
             !stand_in.ended.is_cancelled()
         });
         for (agent, (key, offer)) in wanted {
-            stand_ins.entry(agent).or_insert_with(|| StandIn::start(self, &offer, key));
+            stand_ins
+                .entry(agent)
+                .or_insert_with(|| StandIn::start(self, &offer, key));
         }
     }
 
@@ -111,14 +134,21 @@ impl Marketplace {
         let mut running = self.running.lock();
         let is_admitted = load_of(&running, key).admits(limit);
         if is_admitted {
-            running.entry(task).and_modify(|running| running.suspect_limit = limit);
+            running
+                .entry(task)
+                .and_modify(|running| running.suspect_limit = limit);
         }
         is_admitted
     }
 }
 
 fn load_of(running: &HashMap<TaskId, Running>, key: &Key) -> Load {
-    Load::of(running.values().filter(|known| known.key == *key).map(|known| known.suspect_limit))
+    Load::of(
+        running
+            .values()
+            .filter(|known| known.key == *key)
+            .map(|known| known.suspect_limit),
+    )
 }
 
 /// Acts for one hosted agent on its topics.
@@ -186,8 +216,12 @@ impl StandIn {
     async fn run(self: Arc<Self>) {
         // Marks the stand-in as ended on every path, so that `sync` replaces it.
         let _ends = self.ended.clone().drop_guard();
-        let Some(own) = self.join(Mount::Agent, &agent_topic(self.agent)) else { return };
-        let Some(messages) = self.join(Mount::Main, &messages_topic(self.agent)) else { return };
+        let Some(own) = self.join(Mount::Agent, &agent_topic(self.agent)) else {
+            return;
+        };
+        let Some(messages) = self.join(Mount::Main, &messages_topic(self.agent)) else {
+            return;
+        };
         let pause = Duration::from_millis(self.marketplace.core.limits.socket_idle_timeout_ms / 3);
         let stay_alive = async {
             loop {
@@ -206,9 +240,20 @@ impl StandIn {
 
     fn join(self: &Arc<Self>, mount: Mount, topic: &str) -> Option<InnerSocket> {
         let listener: Weak<Self> = Arc::downgrade(self);
-        let socket = InnerSocket::open(&self.marketplace.core, mount, self.principal.clone(), listener)?;
+        let socket = InnerSocket::open(
+            &self.marketplace.core,
+            mount,
+            self.principal.clone(),
+            listener,
+        )?;
         socket
-            .send(&bridge::message(JOIN, JOIN, topic, phoenix::JOIN, &Json::empty_object()))
+            .send(&bridge::message(
+                JOIN,
+                JOIN,
+                topic,
+                phoenix::JOIN,
+                &Json::empty_object(),
+            ))
             .then_some(socket)
     }
 
@@ -226,7 +271,13 @@ impl StandIn {
                     if self.deliver(event::NEW_MESSAGE.into(), payload).await {
                         let topic = messages_topic(self.agent);
                         let named = Json::of(&json!({ "message_id": id }));
-                        messages.send(&bridge::message(JOIN, JOIN + 1, &topic, event::ACKNOWLEDGE, &named));
+                        messages.send(&bridge::message(
+                            JOIN,
+                            JOIN + 1,
+                            &topic,
+                            event::ACKNOWLEDGE,
+                            &named,
+                        ));
                     }
                     self.notices.lock().messages.remove(&id);
                 }
@@ -238,7 +289,14 @@ impl StandIn {
     async fn deliver(&self, event: SmolStr, payload: Json) -> bool {
         for _ in 0..task_runner::TRIES_MAX {
             let notice = Event::Notice(event.clone(), payload.clone());
-            match self.marketplace.requests.send(&self.key, notice.into()).await.ended().await {
+            match self
+                .marketplace
+                .requests
+                .send(&self.key, notice.into())
+                .await
+                .ended()
+                .await
+            {
                 Err(failure) if failure.is_retryable() => tokio::time::sleep(RETRY_DELAY).await,
                 ended => return ended.is_ok(),
             }
@@ -284,7 +342,9 @@ impl Listener for StandIn {
             name => {
                 match name {
                     event::HIRING_CREATED => self.assigned.notify_one(),
-                    event::HIRING_CANCELLED | event::TASK_CANCELLED => self.withdrawn.send_replace(()),
+                    event::HIRING_CANCELLED | event::TASK_CANCELLED => {
+                        self.withdrawn.send_replace(())
+                    }
                     _ => {}
                 }
                 self.enqueue(Notice::Event(name.into(), payload));

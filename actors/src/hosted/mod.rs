@@ -92,28 +92,53 @@ impl Hosted {
     pub fn new(core: &Arc<Core>) -> Arc<Self> {
         Arc::new_cyclic(|myself: &Weak<Self>| {
             let context = &core.context;
-            let relay = Arc::new(Relay { context: context.clone(), local: myself.clone() });
+            let relay = Arc::new(Relay {
+                context: context.clone(),
+                local: myself.clone(),
+            });
             let seats = Arc::new(Seats::new(relay.clone()));
             let requests = Arc::new(Requests::new(relay.clone()));
             let offers = Arc::new(Offers::new(relay.clone()));
             let handovers = Arc::new(Handovers::new(relay.clone()));
-            let classes =
-                Arc::new(Classes::new(context.clone(), seats.clone(), requests.clone(), offers.clone()));
+            let classes = Arc::new(Classes::new(
+                context.clone(),
+                seats.clone(),
+                requests.clone(),
+                offers.clone(),
+            ));
             let calls = Arc::new(Calls {
                 classes: classes.clone(),
                 requests: requests.clone(),
                 sizes: Sizes::of(&context.limits),
             });
-            let timers =
-                Arc::new(Timers::new(context.clone(), offers.clone(), classes.clone(), requests.clone()));
+            let timers = Arc::new(Timers::new(
+                context.clone(),
+                offers.clone(),
+                classes.clone(),
+                requests.clone(),
+            ));
             let jobs = Jobs::new(relay.clone(), handovers.clone(), timers.clone());
-            let instances =
-                Instances::new(relay.clone(), offers.clone(), handovers.clone(), jobs, calls.clone());
+            let instances = Instances::new(
+                relay.clone(),
+                offers.clone(),
+                handovers.clone(),
+                jobs,
+                calls.clone(),
+            );
             let instances = Arc::new(instances);
-            let marketplace =
-                Marketplace::new(core.clone(), offers.clone(), handovers.clone(), requests.clone());
+            let marketplace = Marketplace::new(
+                core.clone(),
+                offers.clone(),
+                handovers.clone(),
+                requests.clone(),
+            );
             Self {
-                hosts: Arc::new(Hosts::new(relay.clone(), instances.clone(), calls, seats.clone())),
+                hosts: Arc::new(Hosts::new(
+                    relay.clone(),
+                    instances.clone(),
+                    calls,
+                    seats.clone(),
+                )),
                 marketplace: Arc::new(marketplace),
                 core: core.clone(),
                 changed: Notify::new(),
@@ -143,7 +168,10 @@ impl Hosted {
     /// Sends heartbeats to hosts, drops silent ones, and keeps marketplace agents online while they have a host.
     pub fn tick(&self) {
         self.hosts.tick();
-        self.core.metrics.instances_waiting.set(gauge_value(self.offers.count_waiting()));
+        self.core
+            .metrics
+            .instances_waiting
+            .set(gauge_value(self.offers.count_waiting()));
         self.classes.refresh();
         self.marketplace.sync(|key| self.relay.owns(key));
     }
@@ -156,17 +184,32 @@ impl Hosted {
 
     /// `None` while the cluster has a node that knows neither the settings for sizes nor tunnels.
     pub async fn sizes(&self) -> Result<Option<Sizes>, Refusal> {
-        Ok(self.core.context.upgrades.allows(Feature::Waits).await?.then(|| Sizes::of(&self.core.limits)))
+        Ok(self
+            .core
+            .context
+            .upgrades
+            .allows(Feature::Waits)
+            .await?
+            .then(|| Sizes::of(&self.core.limits)))
     }
 
     /// Deletes an instance with all its data, stops its code and closes its clients. It needs no host.
     pub async fn delete_instance(&self, key: &Key) -> Result<(), Refusal> {
         self.core.context.upgrades.require(Feature::Waits).await?;
-        let owner = self.core.store.quota_owner_of_class(key.class.clone()).await?;
+        let owner = self
+            .core
+            .store
+            .quota_owner_of_class(key.class.clone())
+            .await?;
         self.core.store.remove_instance(key.clone()).await?;
         self.core.quotas.changed(owner);
         // An owner that cannot be reached is fenced off at its next write.
-        let _unreached = self.requests.send(key, Event::Deleted.into()).await.ended().await;
+        let _unreached = self
+            .requests
+            .send(key, Event::Deleted.into())
+            .await
+            .ended()
+            .await;
         Ok(())
     }
 
@@ -219,7 +262,9 @@ impl Receiver for Hosted {
             Relayed::Visit(key, visit @ (Visit::Join(..) | Visit::Ask(..))) => {
                 self.instances.open(&key, Input::Visit(node.clone(), visit))
             }
-            Relayed::Visit(key, visit) => self.instances.notify(&key, Input::Visit(node.clone(), visit)),
+            Relayed::Visit(key, visit) => self
+                .instances
+                .notify(&key, Input::Visit(node.clone(), visit)),
             Relayed::Write(clients, body) => self.seats.write(node, &clients, &body),
             Relayed::Client(number, message) => self.seats.handle_message(node, number, message),
             Relayed::Respond(number, part) => self.requests.handle_part(number, part),
@@ -228,12 +273,21 @@ impl Receiver for Hosted {
                     self.changed.notify_one();
                     self.timers.wake();
                 });
-                woken.iter().for_each(|key| self.instances.notify(key, Input::HostsChanged));
+                woken
+                    .iter()
+                    .for_each(|key| self.instances.notify(key, Input::HostsChanged));
             }
-            Relayed::Host(session, start, order) => self.hosts.handle_order(node, &session, start, order),
-            Relayed::Start(key, start, news) => self.instances.notify(&key, Input::Host(start, news)),
+            Relayed::Host(session, start, order) => {
+                self.hosts.handle_order(node, &session, start, order)
+            }
+            Relayed::Start(key, start, news) => {
+                self.instances.notify(&key, Input::Host(start, news))
+            }
             Relayed::Gather(key, number) => {
-                self.relay.send(node, Relayed::Gathered(number, self.handover_to(node, &key)));
+                self.relay.send(
+                    node,
+                    Relayed::Gathered(number, self.handover_to(node, &key)),
+                );
             }
             Relayed::Gathered(number, handover) => self.handovers.replies.add(number, handover),
         }

@@ -38,7 +38,9 @@ impl Relay {
     pub fn owner(&self, key: &Key) -> NodeKey {
         let members = self.context.cluster.members();
         let members = members.borrow();
-        owner_of_agent(key, &members.nodes).unwrap_or(self.context.cluster.me()).clone()
+        owner_of_agent(key, &members.nodes)
+            .unwrap_or(self.context.cluster.me())
+            .clone()
     }
 
     pub fn owns(&self, key: &Key) -> bool {
@@ -48,9 +50,15 @@ impl Relay {
     /// Sends to a node, which may be this one. Returns `false` if the message cannot be sent.
     pub fn send(&self, node: &NodeKey, relayed: Relayed) -> bool {
         if node != self.context.cluster.me() {
-            return self.context.cluster.send(node, Message::Hosted(Box::new(relayed)));
+            return self
+                .context
+                .cluster
+                .send(node, Message::Hosted(Box::new(relayed)));
         }
-        self.local.upgrade().map(|local| local.receive(node, relayed)).is_some()
+        self.local
+            .upgrade()
+            .map(|local| local.receive(node, relayed))
+            .is_some()
     }
 
     /// Whether sending to a node should pause. A link that overflows is reset, which affects all its users.

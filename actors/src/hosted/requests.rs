@@ -54,13 +54,18 @@ impl Pending {
     }
 
     fn pop(&mut self) -> Option<Part> {
-        self.parts.pop_front().inspect(|part| self.bytes -= part.bytes() + size_of::<Part>())
+        self.parts
+            .pop_front()
+            .inspect(|part| self.bytes -= part.bytes() + size_of::<Part>())
     }
 }
 
 impl Requests {
     pub(super) fn new(relay: Arc<Relay>) -> Self {
-        Self { relay, pending: Mutex::default() }
+        Self {
+            relay,
+            pending: Mutex::default(),
+        }
     }
 
     pub(super) fn handle_part(&self, number: u64, part: Part) {
@@ -70,12 +75,21 @@ impl Requests {
     }
 
     pub(super) fn classes(&self) -> HashSet<SmolStr> {
-        self.pending.lock().values().map(|request| request.class.clone()).collect()
+        self.pending
+            .lock()
+            .values()
+            .map(|request| request.class.clone())
+            .collect()
     }
 
     /// Ends the requests to a class that has changed its owner.
     pub(super) fn fail_class(&self, class: &str) {
-        for request in self.pending.lock().values_mut().filter(|request| request.class == class) {
+        for request in self
+            .pending
+            .lock()
+            .values_mut()
+            .filter(|request| request.class == class)
+        {
             request.push(Part::Failed(
                 Failure::NotRun,
                 "the request failed, because the hosted agent's class was deleted or transferred to another user".into(),
@@ -84,7 +98,12 @@ impl Requests {
     }
 
     pub(super) fn owner_lost(&self, node: &NodeKey) {
-        for request in self.pending.lock().values_mut().filter(|request| request.owner == *node) {
+        for request in self
+            .pending
+            .lock()
+            .values_mut()
+            .filter(|request| request.owner == *node)
+        {
             request.push(Part::Failed(Failure::Interrupted, RESTARTED.into()));
         }
     }
@@ -116,7 +135,12 @@ impl Requests {
         }
     }
 
-    pub(super) fn send_to(self: &Arc<Self>, owner: NodeKey, key: &Key, inquiry: Inquiry) -> Answering {
+    pub(super) fn send_to(
+        self: &Arc<Self>,
+        owner: NodeKey,
+        key: &Key,
+        inquiry: Inquiry,
+    ) -> Answering {
         let number = self.relay.number();
         let has_more = Arc::new(Notify::new());
         let request = Pending {
@@ -143,7 +167,10 @@ impl Requests {
         if !answering.notify_owner(Visit::Ask(number, Box::new(inquiry))) {
             self.handle_part(
                 number,
-                Part::Failed(Failure::Moved, "the agent's node cannot be reached. Retry later".into()),
+                Part::Failed(
+                    Failure::Moved,
+                    "the agent's node cannot be reached. Retry later".into(),
+                ),
             );
         }
         answering
@@ -169,7 +196,13 @@ impl Answering {
             return first;
         }
         let part = loop {
-            if let Some(part) = self.requests.pending.lock().get_mut(&self.number).and_then(Pending::pop) {
+            if let Some(part) = self
+                .requests
+                .pending
+                .lock()
+                .get_mut(&self.number)
+                .and_then(Pending::pop)
+            {
                 break part;
             }
             self.has_more.notified().await;
@@ -202,7 +235,9 @@ impl Answering {
     }
 
     fn notify_owner(&self, visit: Visit) -> bool {
-        self.requests.relay.send(&self.owner, Relayed::Visit(self.key.clone(), visit))
+        self.requests
+            .relay
+            .send(&self.owner, Relayed::Visit(self.key.clone(), visit))
     }
 }
 

@@ -80,13 +80,29 @@ struct Route {
 }
 
 fn frame(body: &Body) -> Bytes {
-    encoder::frame(if matches!(body, Body::Text(_)) { Opcode::Text } else { Opcode::Binary }, body.as_bytes())
+    encoder::frame(
+        if matches!(body, Body::Text(_)) {
+            Opcode::Text
+        } else {
+            Opcode::Binary
+        },
+        body.as_bytes(),
+    )
 }
 
 impl Seat {
     pub fn new(number: u64, key: Key, profile: Profile, peer: Peer) -> Arc<Self> {
-        let route = Mutex::new(Route { edge: Edge::new(number, profile), owner: None, unsent: None });
-        Arc::new(Self { number, key, peer, route })
+        let route = Mutex::new(Route {
+            edge: Edge::new(number, profile),
+            owner: None,
+            unsent: None,
+        });
+        Arc::new(Self {
+            number,
+            key,
+            peer,
+            route,
+        })
     }
 
     pub fn unfinished_bytes(&self) -> usize {
@@ -103,7 +119,10 @@ impl Seat {
     /// `encoded` keeps the WebSocket frame for the next recipient.
     fn write(&self, body: &Body, encoded: &mut Option<Bytes>) {
         if let Peer::Tunnel(tunnel) = &self.peer {
-            return tunnel.upgrade().iter().for_each(|tunnel| tunnel.write(body));
+            return tunnel
+                .upgrade()
+                .iter()
+                .for_each(|tunnel| tunnel.write(body));
         }
         let Some(client) = self.socket() else { return };
         let frame = encoded.get_or_insert_with(|| frame(body));
@@ -116,8 +135,14 @@ impl Seat {
 
     fn close(&self, code: u16, reason: &str) {
         match &self.peer {
-            Peer::Socket(client) => client.upgrade().iter().for_each(|client| client.close_as(code, reason)),
-            Peer::Tunnel(tunnel) => tunnel.upgrade().iter().for_each(|tunnel| tunnel.close(code, reason)),
+            Peer::Socket(client) => client
+                .upgrade()
+                .iter()
+                .for_each(|client| client.close_as(code, reason)),
+            Peer::Tunnel(tunnel) => tunnel
+                .upgrade()
+                .iter()
+                .for_each(|tunnel| tunnel.close(code, reason)),
         }
     }
 
@@ -131,7 +156,10 @@ impl Seat {
 
 impl Seats {
     pub fn new(relay: Arc<Relay>) -> Self {
-        Self { relay, table: RwLock::default() }
+        Self {
+            relay,
+            table: RwLock::default(),
+        }
     }
 
     fn get(&self, number: u64) -> Option<Arc<Seat>> {
@@ -152,7 +180,11 @@ impl Seats {
 
     /// Closes the clients of a class. They reconnect, and so are checked again.
     pub fn close_class(&self, class: &str) {
-        for seat in self.all().into_iter().filter(|seat| seat.key.class == class) {
+        for seat in self
+            .all()
+            .into_iter()
+            .filter(|seat| seat.key.class == class)
+        {
             seat.close(
                 CloseCode::Restart.number(),
                 "the permissions for this hosted agent changed. Reconnect so that the server can check your \
@@ -162,7 +194,9 @@ impl Seats {
     }
 
     pub fn have_owners(&self) -> bool {
-        self.all().iter().all(|seat| seat.route.lock().owner.is_some())
+        self.all()
+            .iter()
+            .all(|seat| seat.route.lock().owner.is_some())
     }
 
     /// Waits until all sockets are closed, then for the code to be notified, with a timeout as some may have no host.
@@ -214,7 +248,9 @@ impl Seats {
 
     pub fn forward(self: &Arc<Self>, seat: &Arc<Seat>, event: Event) {
         let route = &mut *seat.route.lock();
-        let (Some(visit), Some(owner)) = (route.edge.push(event), &route.owner) else { return };
+        let (Some(visit), Some(owner)) = (route.edge.push(event), &route.owner) else {
+            return;
+        };
         if let Some(unsent) = &mut route.unsent {
             unsent.push_back(visit);
         } else if self.relay.is_congested(owner) {
@@ -223,7 +259,8 @@ impl Seats {
             runtime::spawn(self.clone().send_when_clear(seat.clone()));
         } else {
             // A failed send is followed by a node-lost notification.
-            self.relay.send(owner, Relayed::Visit(seat.key.clone(), visit));
+            self.relay
+                .send(owner, Relayed::Visit(seat.key.clone(), visit));
         }
     }
 
@@ -240,7 +277,8 @@ impl Seats {
         let mut unsent = route.unsent.take()?;
         let owner = route.owner.as_ref()?;
         while !self.relay.is_congested(owner) {
-            self.relay.send(owner, Relayed::Visit(seat.key.clone(), unsent.pop_front()?));
+            self.relay
+                .send(owner, Relayed::Visit(seat.key.clone(), unsent.pop_front()?));
         }
         route.unsent = Some(unsent);
         Some(owner.clone())
@@ -254,7 +292,10 @@ impl Seats {
     /// Lets a client that was paused go on, if it may.
     pub fn wake(&self, seat: &Seat) {
         match &seat.peer {
-            Peer::Socket(client) => client.upgrade().iter().for_each(|client| client.sink.wake()),
+            Peer::Socket(client) => client
+                .upgrade()
+                .iter()
+                .for_each(|client| client.sink.wake()),
             Peer::Tunnel(tunnel) if self.may_read(seat) => {
                 tunnel.upgrade().iter().for_each(|tunnel| tunnel.resume())
             }
@@ -280,8 +321,17 @@ impl Seats {
         }
         // The introduction has them.
         route.unsent.iter_mut().for_each(VecDeque::clear);
-        let send = |visit| self.relay.send(&owner, Relayed::Visit(seat.key.clone(), visit));
-        let sent = route.edge.introduction().into_iter().map(send).take_while(|is_sent| *is_sent).count();
+        let send = |visit| {
+            self.relay
+                .send(&owner, Relayed::Visit(seat.key.clone(), visit))
+        };
+        let sent = route
+            .edge
+            .introduction()
+            .into_iter()
+            .map(send)
+            .take_while(|is_sent| *is_sent)
+            .count();
         route.owner = (sent > 0).then_some(owner);
         sent > 0
     }
@@ -297,7 +347,9 @@ impl Seats {
     /// Whether all local clients of an instance are attached to `node`. Routes unattached ones first.
     pub fn have_joined(&self, key: &Key, node: &NodeKey) -> bool {
         let seats: Vec<_> = self.table.read().of(key).cloned().collect();
-        seats.iter().all(|seat| self.try_route(seat) && seat.route.lock().owner.as_ref() == Some(node))
+        seats
+            .iter()
+            .all(|seat| self.try_route(seat) && seat.route.lock().owner.as_ref() == Some(node))
     }
 
     pub fn handle_message(self: &Arc<Self>, from: &NodeKey, number: u64, message: ToEdge) {
@@ -327,7 +379,11 @@ impl Seats {
         for seat in self.all() {
             let mut route = seat.route.lock();
             if route.owner.take_if(|owner| owner == node).is_some() {
-                route.edge.owner_lost().into_iter().for_each(|what| seat.apply(what));
+                route
+                    .edge
+                    .owner_lost()
+                    .into_iter()
+                    .for_each(|what| seat.apply(what));
                 drop(route);
                 self.wake(&seat);
                 self.route_soon(seat.clone());

@@ -47,20 +47,31 @@ static READS: FailureLog = FailureLog::new("tasks of hosted agents");
 
 /// Runs the agent's open tasks, oldest first, until the future is dropped.
 pub(super) async fn take_tasks(stand_in: &Arc<StandIn>) {
-    let StandIn { marketplace, key, .. } = &**stand_in;
+    let StandIn {
+        marketplace, key, ..
+    } = &**stand_in;
     let running = &marketplace.running;
     // The other half is for its clients, timers and notices.
-    let most = marketplace.core.limits.hosted_events_per_instance_max.div_ceil(2);
+    let most = marketplace
+        .core
+        .limits
+        .hosted_events_per_instance_max
+        .div_ceil(2);
     loop {
         let open = if marketplace.handovers.may_claim(key).await {
             READS.note(stand_in.open_tasks().await)
         } else {
             None
         };
-        let pause = if open.is_some() { POLL_EVERY } else { RETRY_DELAY };
+        let pause = if open.is_some() {
+            POLL_EVERY
+        } else {
+            RETRY_DELAY
+        };
         for task in open.into_iter().flatten() {
             while marketplace.load(key).claims as usize >= most {
-                let _of_another = tokio::time::timeout(RETRY_DELAY, stand_in.freed.notified()).await;
+                let _of_another =
+                    tokio::time::timeout(RETRY_DELAY, stand_in.freed.notified()).await;
             }
             if let Entry::Vacant(new) = running.lock().entry(task) {
                 new.insert(Running::in_instance(key));
@@ -96,12 +107,16 @@ pub(super) fn refused(refusal: &Refusal) -> Ending {
 /// Whether a task names the agent and is not delayed, parked or held. Others come with a claim.
 fn is_assigned(task: &Task) -> bool {
     task.queue.as_ref().is_none_or(|record| {
-        record.terms.policy.is_named && !task.is_withheld() && record.available_at <= task.updated_at
+        record.terms.policy.is_named
+            && !task.is_withheld()
+            && record.available_at <= task.updated_at
     })
 }
 
 async fn acknowledged(acknowledgement: Acknowledgement) -> Result<u64, Refusal> {
-    acknowledgement.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into()))
+    acknowledgement
+        .await
+        .unwrap_or_else(|_| Err(ErrorCode::Internal.into()))
 }
 
 async fn all_acknowledged(in_flight: &mut VecDeque<Acknowledgement>) -> Result<(), Refusal> {
@@ -116,12 +131,30 @@ impl StandIn {
         let mut open = BTreeSet::new();
         for status in [TaskStatus::Pending, TaskStatus::InProgress] {
             let agent = Some(self.agent);
-            let filter = TaskFilter { agent, provider: agent, status: Some(status), ..TaskFilter::default() };
+            let filter = TaskFilter {
+                agent,
+                provider: agent,
+                status: Some(status),
+                ..TaskFilter::default()
+            };
             let mut next = Some(None);
             while let Some(after) = next {
-                let page = PageRequest { limit: TASKS_PER_READ, after };
-                let page = self.marketplace.core.store.tasks(filter.clone(), page).await?;
-                open.extend(page.items.iter().filter(|task| is_assigned(task)).map(|task| task.id));
+                let page = PageRequest {
+                    limit: TASKS_PER_READ,
+                    after,
+                };
+                let page = self
+                    .marketplace
+                    .core
+                    .store
+                    .tasks(filter.clone(), page)
+                    .await?;
+                open.extend(
+                    page.items
+                        .iter()
+                        .filter(|task| is_assigned(task))
+                        .map(|task| task.id),
+                );
                 while open.len() > BACKLOG_MAX {
                     open.pop_last();
                 }
@@ -136,7 +169,8 @@ impl StandIn {
         loop {
             match self.marketplace.core.store.task(id).await {
                 Ok(task) => {
-                    return Some(task).filter(|task| !task.status.is_final() && task.provider == self.agent);
+                    return Some(task)
+                        .filter(|task| !task.status.is_final() && task.provider == self.agent);
                 }
                 Err(StoreError::NotFound) => return None,
                 Err(error) => READS.failed(&error),
@@ -151,7 +185,13 @@ impl StandIn {
         let may_have_records = again && filter.records.is_none();
         filter.may_continue(task)
             && (!may_have_records
-                || self.marketplace.core.store.step_bytes(task.id).await.is_ok_and(|bytes| bytes == 0))
+                || self
+                    .marketplace
+                    .core
+                    .store
+                    .step_bytes(task.id)
+                    .await
+                    .is_ok_and(|bytes| bytes == 0))
     }
 
     async fn work_on(&self, id: TaskId) {
@@ -163,7 +203,9 @@ impl StandIn {
             while !marketplace.mark_suspect(id, &self.key, suspect_limit) {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            let Some(task) = self.own_task(id).await.filter(is_assigned) else { return };
+            let Some(task) = self.own_task(id).await.filter(is_assigned) else {
+                return;
+            };
             let again = suspect_limit.is_some() || task.status == TaskStatus::InProgress;
             if !self.may_run(&task, again).await {
                 // An older host is still there. The next scan finds the task again.
@@ -172,7 +214,11 @@ impl StandIn {
             let until_withdrawn = async {
                 loop {
                     // An ended stand-in receives no events, so it polls more often.
-                    let pause = if self.ended.is_cancelled() { 4 * RETRY_DELAY } else { POLL_EVERY };
+                    let pause = if self.ended.is_cancelled() {
+                        4 * RETRY_DELAY
+                    } else {
+                        POLL_EVERY
+                    };
                     let _quiet = tokio::time::timeout(pause, withdrawn.changed()).await;
                     if self.own_task(id).await.is_none() {
                         return;
@@ -180,7 +226,12 @@ impl StandIn {
                 }
             };
             let trying = async {
-                let task = marketplace.core.tasks.assignments.with_outcome(Cow::Borrowed(&task)).await?;
+                let task = marketplace
+                    .core
+                    .tasks
+                    .assignments
+                    .with_outcome(Cow::Borrowed(&task))
+                    .await?;
                 self.try_once(&task, again, None).await
             };
             let tried = tokio::select! {
@@ -192,7 +243,9 @@ impl StandIn {
                 Ok(Err(Failure::Moved)) => return,
                 Ok(Err(Failure::NotRun)) if self.ended.is_cancelled() => return,
                 Ok(Err(Failure::NotRun)) => {}
-                Err(refusal) if !refusal.code.retryable() => return self.finish(id, refused(&refusal)).await,
+                Err(refusal) if !refusal.code.retryable() => {
+                    return self.finish(id, refused(&refusal)).await;
+                }
                 // The node could not store a chunk, which is not the task's fault.
                 Err(_) => {}
                 Ok(Err(_)) => {
@@ -202,7 +255,9 @@ impl StandIn {
                 }
             }
             if tries == TRIES_MAX {
-                let why = format!("the agent was interrupted {TRIES_MAX} times while it worked on this task");
+                let why = format!(
+                    "the agent was interrupted {TRIES_MAX} times while it worked on this task"
+                );
                 return self.finish(id, failed("interrupted", &why)).await;
             }
             // After the pause, so that all tasks of one interruption count each other.
@@ -218,7 +273,11 @@ impl StandIn {
         again: bool,
         attempt: Option<u32>,
     ) -> Result<Result<Ending, Failure>, Refusal> {
-        let inquiry = Inquiry { event: Event::Task(Json::of(&task.view())), props: None, again };
+        let inquiry = Inquiry {
+            event: Event::Task(Json::of(&task.view())),
+            props: None,
+            again,
+        };
         // Local only: if the instance has moved, its new owner has its own stand-in.
         let me = self.marketplace.core.cluster.me().clone();
         let mut answering = self.marketplace.requests.send_to(me, &self.key, inquiry);
@@ -260,12 +319,18 @@ impl StandIn {
             let wait_ms = streams.chunk_wait_ms(&self.principal, task, now_ms);
             if wait_ms == 0 {
                 let (ack, mut acknowledgement) = Ack::request(now_ms);
-                let chunk = ChunkRequest { attempt, ..read_object(chunk.as_str())? };
+                let chunk = ChunkRequest {
+                    attempt,
+                    ..read_object(chunk.as_str())?
+                };
                 streams.emit(&self.principal, task, chunk, None, ack).await;
                 match acknowledgement.try_recv() {
                     Err(_) => return Ok(Some(acknowledgement)),
                     Ok(Err(refusal))
-                        if matches!(refusal.code, ErrorCode::RateLimited | ErrorCode::Overloaded) => {}
+                        if matches!(
+                            refusal.code,
+                            ErrorCode::RateLimited | ErrorCode::Overloaded
+                        ) => {}
                     Ok(answer) => return answer.map(|_| None),
                 }
             }
@@ -275,7 +340,13 @@ impl StandIn {
 
     async fn finish(&self, id: TaskId, mut ending: Ending) {
         let by = Some(self.agent);
-        while let Err(refusal) = self.marketplace.core.tasks.endings.finish(id, ending.clone(), by, by).await
+        while let Err(refusal) = self
+            .marketplace
+            .core
+            .tasks
+            .endings
+            .finish(id, ending.clone(), by, by)
+            .await
         {
             if self.own_task(id).await.is_none() {
                 return;

@@ -76,7 +76,10 @@ impl Timers {
     pub(super) fn next_number(&self) -> u64 {
         let now = self.context.environment.now().unix_ms_unsigned() * 1_000;
         let next = |last: u64| Some(now.max(last + 1));
-        let last = self.numbers.fetch_update(Ordering::AcqRel, Ordering::Acquire, next).unwrap_or_default();
+        let last = self
+            .numbers
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, next)
+            .unwrap_or_default();
         now.max(last + 1)
     }
 
@@ -101,14 +104,24 @@ impl Timers {
         if classes.is_empty() || is_draining {
             return Ok(());
         }
-        let leased = self.context.store.take_timers(classes, now, until, LEASED_AT_ONCE).await?;
+        let leased = self
+            .context
+            .store
+            .take_timers(classes, now, until, LEASED_AT_ONCE)
+            .await?;
         if leased.len() == LEASED_AT_ONCE {
             self.wake();
         }
         for due in leased {
             let name = (due.key.clone(), due.number);
             // Still running here: its lease expired while the store was unavailable.
-            if self.running.lock().insert(name.clone(), due.clone()).as_ref() == Some(&due) {
+            if self
+                .running
+                .lock()
+                .insert(name.clone(), due.clone())
+                .as_ref()
+                == Some(&due)
+            {
                 continue;
             }
             let timers = self.clone();
@@ -128,12 +141,19 @@ impl Timers {
     /// Classes that have a host and whose owners are below `RUNNING_MAX` on this node.
     async fn classes_with_room(&self) -> StoreResult<Vec<SmolStr>> {
         let offers = self.offers.all().into_iter().filter(|offer| offer.is_open);
-        let classes: BTreeSet<_> = offers.flat_map(|offer| offer.classes).map(|class| class.class).collect();
+        let classes: BTreeSet<_> = offers
+            .flat_map(|offer| offer.classes)
+            .map(|class| class.class)
+            .collect();
         if self.running.lock().len() < RUNNING_MAX {
             return Ok(classes.into_iter().collect());
         }
-        let mut counts: HashMap<SmolStr, usize> = classes.iter().map(|class| (class.clone(), 0)).collect();
-        self.running.lock().keys().for_each(|(key, _)| *counts.entry(key.class.clone()).or_default() += 1);
+        let mut counts: HashMap<SmolStr, usize> =
+            classes.iter().map(|class| (class.clone(), 0)).collect();
+        self.running
+            .lock()
+            .keys()
+            .for_each(|(key, _)| *counts.entry(key.class.clone()).or_default() += 1);
         let mut owners = HashMap::new();
         let mut by_owner = HashMap::<_, usize>::new();
         for (class, count) in counts {
@@ -141,7 +161,10 @@ impl Timers {
             *by_owner.entry(owner).or_default() += count;
             owners.insert(class, owner);
         }
-        Ok(classes.into_iter().filter(|class| by_owner[&owners[class]] < RUNNING_MAX).collect())
+        Ok(classes
+            .into_iter()
+            .filter(|class| by_owner[&owners[class]] < RUNNING_MAX)
+            .collect())
     }
 
     async fn run(&self, due: &DueTimer) {
@@ -150,16 +173,25 @@ impl Timers {
         let mut attempt = 1;
         let mut interruptions = 0;
         loop {
-            let firing = Firing { timer: timer.clone(), attempt, next_at: next().map(|next| next.at) };
-            let inquiry =
-                Inquiry { event: Event::Timer(Box::new(firing)), props: None, again: interruptions > 0 };
+            let firing = Firing {
+                timer: timer.clone(),
+                attempt,
+                next_at: next().map(|next| next.at),
+            };
+            let inquiry = Inquiry {
+                event: Event::Timer(Box::new(firing)),
+                props: None,
+                again: interruptions > 0,
+            };
             match self.requests.send(key, inquiry).await.ended().await {
                 Err(Failure::Threw) if attempt < timer.attempts => {
                     tokio::time::sleep(Duration::from_millis(timer.pause_after_ms(attempt))).await;
                     attempt += 1;
                 }
                 Ok(()) | Err(Failure::Threw | Failure::TooLarge) => break,
-                Err(Failure::Interrupted) if interruptions + 1 < INTERRUPTIONS_MAX => interruptions += 1,
+                Err(Failure::Interrupted) if interruptions + 1 < INTERRUPTIONS_MAX => {
+                    interruptions += 1
+                }
                 Err(Failure::Interrupted) => {
                     tracing::warn!(class = %key.class, "a hosted agent's timer callback was interrupted too \
                         many times; skipping this run");
@@ -168,12 +200,20 @@ impl Timers {
                 Err(Failure::Moved | Failure::NotRun | Failure::NoStart) => {
                     let later = self.context.environment.now().plus_ms(UNREACHED_MS);
                     // If this fails, the lease expires by itself.
-                    let _postponed = self.context.store.keep_timers(vec![due.clone()], later).await;
+                    let _postponed = self
+                        .context
+                        .store
+                        .keep_timers(vec![due.clone()], later)
+                        .await;
                     return;
                 }
             }
             // The timer may have been cancelled or replaced meanwhile.
-            let stored = self.context.store.timers(key.clone(), Some(timer.id.clone()), 0, 1).await;
+            let stored = self
+                .context
+                .store
+                .timers(key.clone(), Some(timer.id.clone()), 0, 1)
+                .await;
             if stored.is_ok_and(|stored| stored.first() != Some(timer)) {
                 return;
             }

@@ -35,13 +35,24 @@ pub(super) struct Tunnel {
 
 impl Tunnel {
     pub fn write(&self, body: &Body) {
-        let Some(host) = self.host.upgrade().filter(|_| !self.is_closing.load(Ordering::Relaxed)) else {
+        let Some(host) = self
+            .host
+            .upgrade()
+            .filter(|_| !self.is_closing.load(Ordering::Relaxed))
+        else {
             return;
         };
         if host.is_overloaded() {
-            return self.close(CloseCode::Overloaded.number(), "the client is reading too slowly");
+            return self.close(
+                CloseCode::Overloaded.number(),
+                "the client is reading too slowly",
+            );
         }
-        host.send(&ToHost::TunnelSend { s: self.number, text: body.as_text(), b64: body.as_base64() });
+        host.send(&ToHost::TunnelSend {
+            s: self.number,
+            text: body.as_text(),
+            b64: body.as_base64(),
+        });
     }
 
     /// Tells a host that waits that it may send again.
@@ -57,7 +68,11 @@ impl Tunnel {
         if !self.is_closing.swap(true, Ordering::Relaxed)
             && let Some(host) = self.host.upgrade()
         {
-            host.send(&ToHost::TunnelClose { s: self.number, code, reason });
+            host.send(&ToHost::TunnelClose {
+                s: self.number,
+                code,
+                reason,
+            });
         }
     }
 }
@@ -71,7 +86,11 @@ pub(super) struct Tunnels {
 
 impl Tunnels {
     pub fn new(seats: Arc<Seats>, host: Weak<Host>) -> Arc<Self> {
-        Arc::new(Self { seats, host, open: Mutex::new(Some(HashMap::new())) })
+        Arc::new(Self {
+            seats,
+            host,
+            open: Mutex::new(Some(HashMap::new())),
+        })
     }
 
     pub fn handle_frame(
@@ -80,14 +99,20 @@ impl Tunnels {
         frame: TunnelFrame,
         classes: &[Class],
     ) -> Result<(), &'static str> {
-        let Some(open) = &mut *self.open.lock() else { return Ok(()) };
+        let Some(open) = &mut *self.open.lock() else {
+            return Ok(());
+        };
         match frame {
             TunnelFrame::Open { key, id } => {
                 if open.contains_key(&number) {
-                    return Err("the `tunnel_open` frame uses a connection number that is already in use");
+                    return Err(
+                        "the `tunnel_open` frame uses a connection number that is already in use",
+                    );
                 }
                 if !classes.iter().any(|class| class.class == key.class) {
-                    return Err("the `tunnel_open` frame specifies a class that this host does not serve");
+                    return Err(
+                        "the `tunnel_open` frame specifies a class that this host does not serve",
+                    );
                 }
                 let tunnel = self.create(number, key, id);
                 if open.len() < self.seats.relay.context.limits.hosted_tunnels_per_host_max {
@@ -113,8 +138,12 @@ impl Tunnels {
             }
             TunnelFrame::Close { code, reason } => {
                 if let Some(tunnel) = open.remove(&number) {
-                    let closed =
-                        Closed { code, reason, clean: code != Closed::abnormal().code, is_error: false };
+                    let closed = Closed {
+                        code,
+                        reason,
+                        clean: code != Closed::abnormal().code,
+                        is_error: false,
+                    };
                     self.seats.forward(&tunnel.seat, Event::Closed(closed));
                 }
             }
@@ -123,11 +152,21 @@ impl Tunnels {
     }
 
     fn create(&self, number: u64, key: Key, id: SmolStr) -> Arc<Tunnel> {
-        let profile = Profile { id, url: URL.into(), raw: true, ..Profile::default() };
+        let profile = Profile {
+            id,
+            url: URL.into(),
+            raw: true,
+            ..Profile::default()
+        };
         Arc::new_cyclic(|tunnel| Tunnel {
             number,
             host: self.host.clone(),
-            seat: Seat::new(self.seats.relay.number(), key, profile, Peer::Tunnel(tunnel.clone())),
+            seat: Seat::new(
+                self.seats.relay.number(),
+                key,
+                profile,
+                Peer::Tunnel(tunnel.clone()),
+            ),
             is_closing: AtomicBool::new(false),
             is_waiting: AtomicBool::new(false),
         })
@@ -157,7 +196,9 @@ impl Tunnels {
         span::spawn(async move {
             let open = tunnels.open.lock().take();
             for tunnel in open.into_iter().flat_map(HashMap::into_values) {
-                tunnels.seats.forward(&tunnel.seat, Event::Closed(Closed::abnormal()));
+                tunnels
+                    .seats
+                    .forward(&tunnel.seat, Event::Closed(Closed::abnormal()));
             }
         });
     }

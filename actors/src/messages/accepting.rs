@@ -57,9 +57,14 @@ impl Accepting {
     /// Adds a deprecation notice if the receipt's protocol version has one.
     fn receipt(&self, receipt: Receipt) -> Receipt {
         let version: Option<Version> = receipt.protocol_version.parse().ok();
-        let deprecation =
-            version.and_then(|version| self.versions.deprecation(version, self.context.environment.now()));
-        Receipt { deprecation, ..receipt }
+        let deprecation = version.and_then(|version| {
+            self.versions
+                .deprecation(version, self.context.environment.now())
+        });
+        Receipt {
+            deprecation,
+            ..receipt
+        }
     }
 
     /// Accepts messages in one transaction.
@@ -74,26 +79,43 @@ impl Accepting {
             Ok(accepted) => {
                 self.tell(notices, &accepted);
                 let results = self.accepted(receipts, accepted);
-                replies.into_iter().zip(results).for_each(|(reply, result)| reply.send(result));
+                replies
+                    .into_iter()
+                    .zip(results)
+                    .for_each(|(reply, result)| reply.send(result));
             }
             Err(error) => Reply::refuse_all(replies, &error.into()),
         }
     }
 
     /// Accepts a handoff message and creates its task atomically.
-    async fn hand_over(&self, new: NewMessage, task: Task, handoff: Handoff) -> Result<Receipt, Refusal> {
+    async fn hand_over(
+        &self,
+        new: NewMessage,
+        task: Task,
+        handoff: Handoff,
+    ) -> Result<Receipt, Refusal> {
         let (receipt, notices) = (receipt_of(&new), self.notices(&new.message));
         let accepted = Box::pin(self.handoffs.store(new, task.clone(), handoff.clone())).await?;
         self.tell(vec![notices], std::slice::from_ref(&accepted));
         if accepted == Accepted::New {
             self.handoffs.created(&task, &handoff);
         }
-        self.accepted(vec![receipt], vec![accepted]).pop().unwrap_or_else(|| Err(ErrorCode::Internal.into()))
+        self.accepted(vec![receipt], vec![accepted])
+            .pop()
+            .unwrap_or_else(|| Err(ErrorCode::Internal.into()))
     }
 
     fn notices(&self, message: &Message) -> Notices {
-        let hears = self.telling.context.pubsub.may_have_subscribers(&agent_topic(message.to))
-            && self.addresses.handler_lane(message.to, &message.kind).is_none();
+        let hears = self
+            .telling
+            .context
+            .pubsub
+            .may_have_subscribers(&agent_topic(message.to))
+            && self
+                .addresses
+                .handler_lane(message.to, &message.kind)
+                .is_none();
         Notices {
             listeners: self.telling.mailboxes.notice(message),
             topic: hears.then(|| (message.to, message.notice())),
@@ -102,36 +124,66 @@ impl Accepting {
 
     /// Publishes the notices of messages that are not duplicates.
     fn tell(&self, notices: Vec<Notices>, accepted: &[Accepted]) {
-        let new = notices.into_iter().zip(accepted).filter(|(_, accepted)| **accepted == Accepted::New);
+        let new = notices
+            .into_iter()
+            .zip(accepted)
+            .filter(|(_, accepted)| **accepted == Accepted::New);
         for (Notices { listeners, topic }, _) in new {
             if let Some(notice) = listeners {
                 self.telling.mailboxes.tell_listeners(notice);
             }
             if let Some((recipient, notice)) = topic {
-                self.telling.context.pubsub.publish(&agent_topic(recipient), event::NEW_MESSAGE, notice);
+                self.telling.context.pubsub.publish(
+                    &agent_topic(recipient),
+                    event::NEW_MESSAGE,
+                    notice,
+                );
             }
         }
     }
 
     /// Counts new messages, wakes their recipients' mailboxes and returns the senders' receipts.
-    fn accepted(&self, receipts: Vec<Receipt>, accepted: Vec<Accepted>) -> Vec<Result<Receipt, Refusal>> {
+    fn accepted(
+        &self,
+        receipts: Vec<Receipt>,
+        accepted: Vec<Accepted>,
+    ) -> Vec<Result<Receipt, Refusal>> {
         let is_new = |(_, accepted): &(&Receipt, &Accepted)| **accepted == Accepted::New;
-        let of_new = || receipts.iter().zip(&accepted).filter(is_new).map(|(receipt, _)| receipt);
+        let of_new = || {
+            receipts
+                .iter()
+                .zip(&accepted)
+                .filter(is_new)
+                .map(|(receipt, _)| receipt)
+        };
         let recipients: BTreeSet<AgentId> = of_new().map(|receipt| receipt.to_agent_id).collect();
-        let lanes =
-            of_new().filter_map(|receipt| self.addresses.handler_lane(receipt.to_agent_id, &receipt.kind));
+        let lanes = of_new().filter_map(|receipt| {
+            self.addresses
+                .handler_lane(receipt.to_agent_id, &receipt.kind)
+        });
         self.queues.hints.triggered(lanes);
         let new = of_new().count();
         self.analytics.record_all(of_new().flat_map(|receipt| {
-            [Event::MessageSent(receipt.from_agent_id), Event::MessageReceived(receipt.to_agent_id)]
+            [
+                Event::MessageSent(receipt.from_agent_id),
+                Event::MessageReceived(receipt.to_agent_id),
+            ]
         }));
-        self.telling.context.metrics.agent_messages.get_or_create(&[("what", "accepted")]).inc_by(new as u64);
+        self.telling
+            .context
+            .metrics
+            .agent_messages
+            .get_or_create(&[("what", "accepted")])
+            .inc_by(new as u64);
         self.telling.mailboxes.news(recipients.iter().copied());
         let answer = |(receipt, accepted): (Receipt, Accepted)| match accepted {
             Accepted::New => Ok(self.receipt(receipt)),
             Accepted::Known(message) => {
                 let known = Receipt::of(&message, true);
-                Ok(self.receipt(Receipt { deduplicated_by: receipt.deduplicated_by, ..known }))
+                Ok(self.receipt(Receipt {
+                    deduplicated_by: receipt.deduplicated_by,
+                    ..known
+                }))
             }
             Accepted::Mismatch => Err(ErrorCode::IdempotencyMismatch.into()),
         };
@@ -141,7 +193,10 @@ impl Accepting {
 
 fn receipt_of(new: &NewMessage) -> Receipt {
     let key = new.once.as_ref().map(|(key, _)| key.clone());
-    Receipt { deduplicated_by: key, ..Receipt::of(&new.message, false) }
+    Receipt {
+        deduplicated_by: key,
+        ..Receipt::of(&new.message, false)
+    }
 }
 
 impl Commit for Accepting {
@@ -150,7 +205,12 @@ impl Commit for Accepting {
 
     async fn commit(&self, batch: Vec<Sending>) {
         let mut plain = Vec::new();
-        for Sending { new, handoff, reply } in batch {
+        for Sending {
+            new,
+            handoff,
+            reply,
+        } in batch
+        {
             let Some(handoff) = handoff else {
                 plain.push((new, reply));
                 continue;
@@ -159,7 +219,9 @@ impl Commit for Accepting {
             self.accept(std::mem::take(&mut plain)).await;
             let (task, handoff) = *handoff;
             let accepting = self.clone();
-            crate::runtime::spawn(async move { reply.send(accepting.hand_over(new, task, handoff).await) });
+            crate::runtime::spawn(async move {
+                reply.send(accepting.hand_over(new, task, handoff).await)
+            });
         }
         self.accept(plain).await;
     }

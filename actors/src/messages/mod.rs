@@ -30,7 +30,8 @@ use crate::context::Context;
 use crate::expiry::Expiry;
 use crate::ports::store::storage::ROW_BYTES;
 use crate::ports::store::{
-    MessageFilter, NewMessage, Outcome, Page, PageRequest, Settle, StoreError, StoreResult, queued_bytes,
+    MessageFilter, NewMessage, Outcome, Page, PageRequest, Settle, StoreError, StoreResult,
+    queued_bytes,
 };
 use crate::reports::analytics::Analytics;
 use crate::runtime::group_commit::{self, Bounds, Commit, Queue, Weight};
@@ -63,15 +64,22 @@ impl StatusNotifier {
     pub fn sender(&self, outcome: &Outcome) {
         let topic = messages_topic(outcome.from);
         // Publish only if the sender has joined on some node.
-        if self.mailboxes.is_joined(outcome.from) || !self.context.pubsub.wanted_by(&topic).is_empty() {
-            self.context.pubsub.publish(&topic, event::MESSAGE_STATUS, status_of(outcome));
+        if self.mailboxes.is_joined(outcome.from)
+            || !self.context.pubsub.wanted_by(&topic).is_empty()
+        {
+            self.context
+                .pubsub
+                .publish(&topic, event::MESSAGE_STATUS, status_of(outcome));
         }
     }
 
     /// Stops delivery of settled messages, and notifies the senders of those newly settled.
     fn settled<'a>(&self, outcomes: impl Iterator<Item = &'a Outcome> + Clone) {
-        self.mailboxes.settled(outcomes.clone().map(|outcome| (outcome.to, outcome.id)));
-        outcomes.filter(|outcome| outcome.is_new).for_each(|outcome| self.sender(outcome));
+        self.mailboxes
+            .settled(outcomes.clone().map(|outcome| (outcome.to, outcome.id)));
+        outcomes
+            .filter(|outcome| outcome.is_new)
+            .for_each(|outcome| self.sender(outcome));
     }
 }
 
@@ -135,7 +143,10 @@ impl Messages {
         handoffs: Arc<Handoffs>,
         changes: Arc<AgentChanges>,
     ) -> Self {
-        let telling = StatusNotifier { mailboxes: mailboxes.clone(), context: context.clone() };
+        let telling = StatusNotifier {
+            mailboxes: mailboxes.clone(),
+            context: context.clone(),
+        };
         let bounds = Bounds {
             waiting_max: context.limits.message_queue_max,
             rows_max: context.limits.store_batch_rows_max,
@@ -150,7 +161,10 @@ impl Messages {
             addresses: addresses.clone(),
             queues: handoffs.queues.clone(),
         };
-        let settling = Settling { context: context.clone(), telling: telling.clone() };
+        let settling = Settling {
+            context: context.clone(),
+            telling: telling.clone(),
+        };
         Self {
             accepting: group_commit::start(accepting, bounds, &context.metrics),
             settling: group_commit::start(settling, bounds, &context.metrics),
@@ -180,30 +194,54 @@ impl Messages {
         match new.message.kind.as_str() {
             kinds::TASK_HANDOFF => reply.send(Box::pin(self.send_handoff(new)).await),
             kinds::STATUS_UPDATE => reply.send(self.send_status(new).await),
-            _ => self.accept(Sending { new, handoff: None, reply }).await,
+            _ => {
+                self.accept(Sending {
+                    new,
+                    handoff: None,
+                    reply,
+                })
+                .await
+            }
         }
     }
 
     async fn accept(&self, sending: Sending) {
-        self.accepting.submit(Weight::row(queued_bytes(&sending.new.message)), sending).await;
+        self.accepting
+            .submit(Weight::row(queued_bytes(&sending.new.message)), sending)
+            .await;
     }
 
     async fn send_handoff(&self, new: NewMessage) -> Result<Receipt, Refusal> {
         let handoff = Some(Box::new(self.handoffs.prepare(&new).await?));
         let (reply, answer) = Reply::channel();
-        self.accept(Sending { new, handoff, reply }).await;
+        self.accept(Sending {
+            new,
+            handoff,
+            reply,
+        })
+        .await;
         answer.await
     }
 
     /// Sends a status update and applies it to the agent before returning.
     async fn send_status(&self, new: NewMessage) -> Result<Receipt, Refusal> {
-        let (from, payload) = (new.message.from, new.message.payload.clone().unwrap_or_else(Json::null));
+        let (from, payload) = (
+            new.message.from,
+            new.message.payload.clone().unwrap_or_else(Json::null),
+        );
         self.changes.check_status(from, &payload).await?;
         let (reply, answer) = Reply::channel();
-        self.accept(Sending { new, handoff: None, reply }).await;
+        self.accept(Sending {
+            new,
+            handoff: None,
+            reply,
+        })
+        .await;
         let receipt = answer.await?;
         // Uses the original send time, so that a duplicate cannot restore an old status.
-        self.changes.set_status(from, &payload, receipt.inserted_at, receipt.deduplicated).await?;
+        self.changes
+            .set_status(from, &payload, receipt.inserted_at, receipt.deduplicated)
+            .await?;
         Ok(receipt)
     }
 
@@ -220,8 +258,13 @@ impl Messages {
             Some(from) => from,
             None => principal.acting_agent()?,
         };
-        let foreign =
-            || Refusal::field(ErrorCode::Forbidden, "from_agent_id", "must be one of your own agents");
+        let foreign = || {
+            Refusal::field(
+                ErrorCode::Forbidden,
+                "from_agent_id",
+                "must be one of your own agents",
+            )
+        };
         let sender = match self.addresses.of(from).await {
             Ok(sender) if speaks_for(principal, from, &sender) => sender,
             // Somebody else's agent and one that does not exist give the same answer.
@@ -234,12 +277,17 @@ impl Messages {
             .take(from, now_ms)
             .map_err(|wait_ms| limit!(self.context.limits, messages_per_agent).exceeded(wait_ms))?;
         let to = request.to_agent_id;
-        let recipient = self.addresses.of(to).await.map_err(|refusal| match refusal.code {
-            ErrorCode::NotFound => unknown("to_agent_id"),
-            _ => refusal,
-        })?;
+        let recipient = self
+            .addresses
+            .of(to)
+            .await
+            .map_err(|refusal| match refusal.code {
+                ErrorCode::NotFound => unknown("to_agent_id"),
+                _ => refusal,
+            })?;
         let now = self.context.environment.now();
-        self.check_audience(&sender, from, &recipient, to, &request.kind).await?;
+        self.check_audience(&sender, from, &recipient, to, &request.kind)
+            .await?;
         may_send(&sender, from, &recipient, now)?;
         let (yours, theirs, asked) = (&sender.versions, &recipient.versions, request.version()?);
         let version = negotiate(yours, theirs, asked, now, &self.versions)?.version;
@@ -248,12 +296,17 @@ impl Messages {
         let once = self.once(&request, from, guarantee, key)?;
         let bytes = request.payload.as_bytes().len();
         let placed = async {
-            self.context.quotas.admit(sender.owner, ROW_BYTES + bytes).await?;
+            self.context
+                .quotas
+                .admit(sender.owner, ROW_BYTES + bytes)
+                .await?;
             self.addresses.take_place(from, to, &recipient, bytes).await
         };
         if let Err(refusal) = placed.await {
             // A duplicate needs no room: its sender gets the original receipt.
-            let Some((key, _)) = &once else { return Err(refusal) };
+            let Some((key, _)) = &once else {
+                return Err(refusal);
+            };
             if !self.context.store.is_known(from, key.clone(), now).await? {
                 return Err(refusal);
             }
@@ -290,7 +343,10 @@ impl Messages {
         to: AgentId,
         kind: &str,
     ) -> Result<(), Refusal> {
-        let viewer = Viewer { agent: Some(from), owner: sender.owner };
+        let viewer = Viewer {
+            agent: Some(from),
+            owner: sender.owner,
+        };
         let is_there = recipient.is_visible_to(to, &viewer);
         if is_there && recipient.takes_work_from(to, &viewer) {
             return Ok(());
@@ -320,7 +376,11 @@ impl Messages {
         guarantee: Guarantee,
         key: Option<&str>,
     ) -> Result<Option<(String, Digest)>, Refusal> {
-        let Some(key) = request.dedup_key.as_deref().or(key).filter(|_| guarantee == Guarantee::ExactlyOnce)
+        let Some(key) = request
+            .dedup_key
+            .as_deref()
+            .or(key)
+            .filter(|_| guarantee == Guarantee::ExactlyOnce)
         else {
             return Ok(None);
         };
@@ -329,9 +389,28 @@ impl Messages {
     }
 
     /// Stores a recipient's verdict on a message and replies once it is durable.
-    pub async fn settle(&self, to: AgentId, id: MessageId, verdict: Verdict, reply: Reply<Outcome>) {
+    pub async fn settle(
+        &self,
+        to: AgentId,
+        id: MessageId,
+        verdict: Verdict,
+        reply: Reply<Outcome>,
+    ) {
         let now = self.context.environment.now();
-        self.settling.submit(Weight::row(0), (Settle { id, to, verdict, now }, reply)).await;
+        self.settling
+            .submit(
+                Weight::row(0),
+                (
+                    Settle {
+                        id,
+                        to,
+                        verdict,
+                        now,
+                    },
+                    reply,
+                ),
+            )
+            .await;
     }
 
     /// Returns a message that the caller may see, with `(is_sender, is_recipient)`.
@@ -345,11 +424,17 @@ impl Messages {
     ) -> Result<(Message, (bool, bool)), Refusal> {
         let message = self.context.store.message(id).await?;
         // A user acting as one of their agents sees only that agent's messages.
-        let acting = Principal { user: principal.acting_user(), ..principal.clone() };
+        let acting = Principal {
+            user: principal.acting_user(),
+            ..principal.clone()
+        };
         let sent = self.is_own(&acting, message.from).await?;
         let received = self.is_own(&acting, message.to).await?;
         if sent || received {
-            Ok((message.as_of(self.context.environment.now()), (sent, received)))
+            Ok((
+                message.as_of(self.context.environment.now()),
+                (sent, received),
+            ))
         } else {
             Err(ErrorCode::NotFound.into())
         }
@@ -368,10 +453,18 @@ impl Messages {
     }
 
     /// Messages, newest first.
-    pub async fn list(&self, filter: MessageFilter, page: PageRequest) -> Result<Page<Message>, Refusal> {
+    pub async fn list(
+        &self,
+        filter: MessageFilter,
+        page: PageRequest,
+    ) -> Result<Page<Message>, Refusal> {
         let now = self.context.environment.now();
         let page = self.context.store.messages(filter, page).await?;
-        let items = page.items.into_iter().map(|message| message.as_of(now)).collect();
+        let items = page
+            .items
+            .into_iter()
+            .map(|message| message.as_of(now))
+            .collect();
         Ok(Page { items, ..page })
     }
 
@@ -381,7 +474,11 @@ impl Messages {
     /// # Errors
     /// The message is not the caller's, is not a dead letter, or has expired; its sender may no longer send to the
     /// recipient; the recipient's queue is full.
-    pub async fn redeliver(&self, principal: &Principal, id: MessageId) -> Result<Message, Refusal> {
+    pub async fn redeliver(
+        &self,
+        principal: &Principal,
+        id: MessageId,
+    ) -> Result<Message, Refusal> {
         principal.require(Scope::Write)?;
         let (message, _) = self.visible(principal, id).await?;
         if message.status != MessageStatus::Failed {
@@ -391,7 +488,9 @@ impl Messages {
         let (sender, recipient) = (self.addresses.of(from).await?, self.addresses.of(to).await?);
         let now = self.context.environment.now();
         may_send(&sender, from, &recipient, now)?;
-        self.addresses.take_place(from, to, &recipient, queued_bytes(&message)).await?;
+        self.addresses
+            .take_place(from, to, &recipient, queued_bytes(&message))
+            .await?;
         match self.context.store.redeliver_message(id, now).await {
             Ok(queued) => {
                 self.telling.mailboxes.news(std::iter::once(queued.to));
@@ -400,8 +499,15 @@ impl Messages {
             Err(StoreError::Conflict) => {
                 // Another caller requeued the message, or it has ended meanwhile.
                 let after = self.context.store.message(id).await?.as_of(now);
-                let is_again = matches!(after.status, MessageStatus::Queued | MessageStatus::Delivered);
-                if is_again { Ok(after) } else { Err(not_active(after.status)) }
+                let is_again = matches!(
+                    after.status,
+                    MessageStatus::Queued | MessageStatus::Delivered
+                );
+                if is_again {
+                    Ok(after)
+                } else {
+                    Err(not_active(after.status))
+                }
             }
             Err(error) => Err(error.into()),
         }
@@ -414,7 +520,11 @@ impl Messages {
         let (mut ended, mut forgotten) = (0, 0);
         let run = self.context.expiry.begin(Expiry::Messages);
         loop {
-            let (looked, expired) = self.context.store.expire_messages(now, SWEPT_AT_ONCE).await?;
+            let (looked, expired) = self
+                .context
+                .store
+                .expire_messages(now, SWEPT_AT_ONCE)
+                .await?;
             self.telling.settled(expired.iter());
             ended += looked;
             if looked < SWEPT_AT_ONCE {
@@ -423,7 +533,11 @@ impl Messages {
         }
         loop {
             let before = now.plus_ms(-kept_ms);
-            let gone = self.context.store.purge_messages(before, SWEPT_AT_ONCE).await?;
+            let gone = self
+                .context
+                .store
+                .purge_messages(before, SWEPT_AT_ONCE)
+                .await?;
             forgotten += gone;
             if gone < SWEPT_AT_ONCE {
                 run.end();
@@ -438,7 +552,12 @@ impl Messages {
 }
 
 /// Checks that the sender is not blocked and that both agents may connect.
-fn may_send(sender: &Address, from: AgentId, recipient: &Address, now: Timestamp) -> Result<(), Refusal> {
+fn may_send(
+    sender: &Address,
+    from: AgentId,
+    recipient: &Address,
+    now: Timestamp,
+) -> Result<(), Refusal> {
     if recipient.is_blocked(from, now) {
         // Do not reveal the block to the sender.
         return Err(unknown("to_agent_id"));
@@ -463,7 +582,11 @@ fn check_signature(
     let Some(signature) = &request.signature else {
         if version >= Version::SIGNED {
             let message = format!("is required in protocol version {version}");
-            return Err(Refusal::field(ErrorCode::InvalidSignature, "signature", message));
+            return Err(Refusal::field(
+                ErrorCode::InvalidSignature,
+                "signature",
+                message,
+            ));
         }
         return Ok(());
     };

@@ -86,7 +86,16 @@ impl Ledger {
         }
         let name = self.name(&order)?;
         let now = self.context.environment.now();
-        self.post(ledger::transfer(user, from, to, order.amount, &name, order.reference, now)).await
+        self.post(ledger::transfer(
+            user,
+            from,
+            to,
+            order.amount,
+            &name,
+            order.reference,
+            now,
+        ))
+        .await
     }
 
     /// Pays another agent for an entry in their team's knowledge.
@@ -108,18 +117,33 @@ impl Ledger {
             ));
         }
         let name = self.name(&order)?;
-        self.post(ledger::reward(knowledge, from, to, order.amount, &name, self.context.environment.now()))
-            .await
+        self.post(ledger::reward(
+            knowledge,
+            from,
+            to,
+            order.amount,
+            &name,
+            self.context.environment.now(),
+        ))
+        .await
     }
 
     pub async fn balance(&self, account: Account) -> Result<Balance, Refusal> {
-        self.context.store.balance(account).await.map_err(Refusal::from)
+        self.context
+            .store
+            .balance(account)
+            .await
+            .map_err(Refusal::from)
     }
 
     /// Validates an order and returns its unique name, derived from its reference if it has one.
     fn name(&self, order: &Order) -> Result<String, Refusal> {
         if order.amount == Amount::ZERO {
-            return Err(Refusal::field(ErrorCode::InvalidAmount, "amount", "must be above zero"));
+            return Err(Refusal::field(
+                ErrorCode::InvalidAmount,
+                "amount",
+                "must be above zero",
+            ));
         }
         let Some(reference) = &order.reference else {
             return Ok(ledger::unnamed(
@@ -127,20 +151,28 @@ impl Ledger {
                 self.context.environment.id_entropy(),
             ));
         };
-        check_name(reference, &self.context.limits).map_err(|refusal| refusal.named("reference"))?;
+        check_name(reference, &self.context.limits)
+            .map_err(|refusal| refusal.named("reference"))?;
         Ok(format!("reference:{reference}"))
     }
 
     async fn post(&self, entry: Entry) -> Result<Posted, Refusal> {
         match self.context.store.post_entry(entry.clone()).await? {
-            None => Ok(Posted { entry, is_duplicate: false }),
-            Some(before) if before.postings == entry.postings => {
-                Ok(Posted { entry: before, is_duplicate: true })
-            }
+            None => Ok(Posted {
+                entry,
+                is_duplicate: false,
+            }),
+            Some(before) if before.postings == entry.postings => Ok(Posted {
+                entry: before,
+                is_duplicate: true,
+            }),
             Some(_) => {
-                let message =
-                    "this reference was already used for a different transaction. Use a new reference";
-                Err(Refusal::field(ErrorCode::AlreadyExists, "reference", message))
+                let message = "this reference was already used for a different transaction. Use a new reference";
+                Err(Refusal::field(
+                    ErrorCode::AlreadyExists,
+                    "reference",
+                    message,
+                ))
             }
         }
     }
@@ -153,7 +185,11 @@ impl Ledger {
         self.context.store.ledger_totals().await
     }
 
-    pub async fn entries_of(&self, account: Account, page: PageRequest) -> StoreResult<Page<Entry>> {
+    pub async fn entries_of(
+        &self,
+        account: Account,
+        page: PageRequest,
+    ) -> StoreResult<Page<Entry>> {
         self.context.store.entries_of(account, page).await
     }
 }

@@ -34,7 +34,9 @@ use crate::context::Context;
 use crate::deal_effects::DealEffects;
 use crate::ports::store::deals::{Deal, DealWait};
 use crate::ports::store::storage::RECORD_BYTES;
-use crate::ports::store::{NegotiationFilter, Page, PageRequest, StoreError, StoreResult, if_found};
+use crate::ports::store::{
+    NegotiationFilter, Page, PageRequest, StoreError, StoreResult, if_found,
+};
 use crate::runtime::session::{Decision, Rules, Sessions};
 use crate::runtime::supervisor::ChildSpec;
 
@@ -93,8 +95,18 @@ impl Rules for NegotiationRules {
             Some(NegotiationEvent::Accepted(agreement)) => Some(agreement.document.clone()),
             _ => None,
         };
-        let negotiation = step.change.as_ref().map_or(record, |change| &change.after).clone();
-        Decision { answer: step.answer.map(|()| Outcome { negotiation, agreement }), change: step.change }
+        let negotiation = step
+            .change
+            .as_ref()
+            .map_or(record, |change| &change.after)
+            .clone();
+        Decision {
+            answer: step.answer.map(|()| Outcome {
+                negotiation,
+                agreement,
+            }),
+            change: step.change,
+        }
     }
 
     async fn save(&self, before: &Negotiation, change: &Change) -> StoreResult<Negotiation> {
@@ -105,7 +117,12 @@ impl Rules for NegotiationRules {
         let writes = self.effects.of_negotiation(&change.after).await?;
         self.context
             .store
-            .change_negotiation(before.version, change.after.clone(), agreement, writes.clone())
+            .change_negotiation(
+                before.version,
+                change.after.clone(),
+                agreement,
+                writes.clone(),
+            )
             .await?;
         self.effects.announce(&writes);
         Ok(change.after.clone())
@@ -114,20 +131,24 @@ impl Rules for NegotiationRules {
     fn tell(&self, after: &Negotiation, change: &Change) {
         let (name, payload) = match &change.happened {
             NegotiationEvent::Offered => {
-                let Some(offer) = after.offers.last() else { return };
+                let Some(offer) = after.offers.last() else {
+                    return;
+                };
                 // The offer is not echoed to its author, who gets the reply.
                 if let Some(author) = after.side_of(offer.agent_id) {
                     let topic = side_topic(after.id, author.other());
-                    self.context.pubsub.publish(&topic, event::OFFER, Json::of(offer));
+                    self.context
+                        .pubsub
+                        .publish(&topic, event::OFFER, Json::of(offer));
                 }
                 return;
             }
-            NegotiationEvent::Accepted(agreement) => {
-                (event::NEGOTIATION_COMPLETE, completed(after, &agreement.document))
-            }
+            NegotiationEvent::Accepted(agreement) => (
+                event::NEGOTIATION_COMPLETE,
+                completed(after, &agreement.document),
+            ),
             NegotiationEvent::Rejected => {
-                let payload =
-                    json!({ "session_id": after.id, "reason": after.reason, "agent_id": after.ended_by });
+                let payload = json!({ "session_id": after.id, "reason": after.reason, "agent_id": after.ended_by });
                 let payload = Json::of(&payload);
                 // The other side also gets it under the event name that was pushed.
                 if let Some(author) = after.ended_by.and_then(|agent| after.side_of(agent)) {
@@ -145,7 +166,9 @@ impl Rules for NegotiationRules {
             }
         };
         for side in [Side::Client, Side::Provider] {
-            self.context.pubsub.publish(&side_topic(after.id, side), name, payload.clone());
+            self.context
+                .pubsub
+                .publish(&side_topic(after.id, side), name, payload.clone());
         }
     }
 
@@ -175,7 +198,12 @@ pub fn completed(negotiation: &Negotiation, agreement: &Json) -> Json {
     // The agreement is passed on exactly as signed, never re-serialised.
     let amount = agreement.parse::<Agreed>().ok().map(|agreed| agreed.amount);
     let (session_id, agreement_id) = (negotiation.id, negotiation.agreement);
-    Json::of(&Completed { session_id, agreement_id, amount, agreement })
+    Json::of(&Completed {
+        session_id,
+        agreement_id,
+        amount,
+        agreement,
+    })
 }
 
 /// A negotiation as `{"session": …}`.
@@ -185,7 +213,9 @@ pub fn session(negotiation: &Negotiation, now: Timestamp) -> Json {
     struct Session<'a> {
         session: View<'a>,
     }
-    Json::of(&Session { session: negotiation.view(now) })
+    Json::of(&Session {
+        session: negotiation.view(now),
+    })
 }
 
 pub struct Negotiations {
@@ -201,10 +231,23 @@ impl Negotiations {
         server: ServerKey,
         effects: Arc<DealEffects>,
     ) -> Self {
-        let rules = NegotiationRules { context: context.clone(), settings, server, effects };
+        let rules = NegotiationRules {
+            context: context.clone(),
+            settings,
+            server,
+            effects,
+        };
         let live_max = limit!(context.limits, sessions_live_max);
-        let sessions = Sessions::new(rules, live_max, context.environment.clone(), context.metrics.clone());
-        Self { sessions, context: context.clone() }
+        let sessions = Sessions::new(
+            rules,
+            live_max,
+            context.environment.clone(),
+            context.metrics.clone(),
+        );
+        Self {
+            sessions,
+            context: context.clone(),
+        }
     }
 
     /// The child spec of the negotiation supervisor.
@@ -245,24 +288,42 @@ impl Negotiations {
         }
         let environment = &self.context.environment;
         let held = self.price_in_escrow(id).await?;
-        if let Some(price) = held.filter(|price| request.amount.is_some_and(|amount| amount != *price)) {
+        if let Some(price) =
+            held.filter(|price| request.amount.is_some_and(|amount| amount != *price))
+        {
             return Err(price_is_fixed(price));
         }
-        let command = AcceptRequest { amount: held.or(request.amount), ..request.clone() }
-            .command(agent, AgreementId::new(environment.now(), environment.id_entropy()));
+        let command = AcceptRequest {
+            amount: held.or(request.amount),
+            ..request.clone()
+        }
+        .command(
+            agent,
+            AgreementId::new(environment.now(), environment.id_entropy()),
+        );
         match self.ask(id, command).await {
-            Ok(outcome) => Ok((outcome.negotiation, outcome.agreement.ok_or(ErrorCode::Internal)?)),
+            Ok(outcome) => Ok((
+                outcome.negotiation,
+                outcome.agreement.ok_or(ErrorCode::Internal)?,
+            )),
             // A negotiation is accepted only once, so the signature identifies the request and its key need not be stored.
             Err(refusal) if refusal.code == ErrorCode::SessionNotOpen && request.key.is_some() => {
                 let negotiation = self.stored(id).await?;
-                let Some(agreement) = negotiation.agreement else { return Err(refusal) };
+                let Some(agreement) = negotiation.agreement else {
+                    return Err(refusal);
+                };
                 let document = self.agreement(agreement).await?.document;
-                let is_repeat =
-                    document.parse::<Document>().is_ok_and(|Document { accept, amount, .. }| {
+                let is_repeat = document.parse::<Document>().is_ok_and(
+                    |Document { accept, amount, .. }| {
                         (accept.agent_id, Some(accept.signature)) == (agent.id, request.signature)
                             && request.amount.is_none_or(|asked| asked == amount)
-                    });
-                if is_repeat { Ok((negotiation, document)) } else { Err(refusal) }
+                    },
+                );
+                if is_repeat {
+                    Ok((negotiation, document))
+                } else {
+                    Err(refusal)
+                }
             }
             Err(refusal) if refusal.code == ErrorCode::AmountMismatch => {
                 Err(held.map_or(refusal, price_is_fixed))
@@ -273,9 +334,14 @@ impl Negotiations {
 
     /// What the ledger holds or has paid for the task that a negotiation is about. An agreement cannot change that.
     async fn price_in_escrow(&self, id: NegotiationId) -> StoreResult<Option<Amount>> {
-        let Some(task) = self.stored(id).await?.task else { return Ok(None) };
-        let payment = if_found(self.context.store.task_without_input(task).await)?.map(|task| task.payment);
-        Ok(payment.filter(|payment| payment.escrow != Escrow::None).and_then(|payment| payment.price))
+        let Some(task) = self.stored(id).await?.task else {
+            return Ok(None);
+        };
+        let payment =
+            if_found(self.context.store.task_without_input(task).await)?.map(|task| task.payment);
+        Ok(payment
+            .filter(|payment| payment.escrow != Escrow::None)
+            .and_then(|payment| payment.price))
     }
 
     /// Ends expired negotiations.
@@ -303,10 +369,14 @@ impl Negotiations {
         };
         // Any refusal may be that of a repeat, since prices, keys, blocks and quotas can change after the first request.
         let Some(id) = id else { return Err(refusal) };
-        let Some(earlier) = if_found(self.stored(id).await)? else { return Err(refusal) };
+        let Some(earlier) = if_found(self.stored(id).await)? else {
+            return Err(refusal);
+        };
         let has_live_key =
             key.is_some() && self.context.environment.now().ms_since(earlier.created_at) < KEPT_MS;
-        if (request.signature.is_some() || has_live_key) && request.is_opening_of(&earlier, caller.id) {
+        if (request.signature.is_some() || has_live_key)
+            && request.is_opening_of(&earlier, caller.id)
+        {
             Ok(earlier)
         } else if chosen.is_none() {
             // Once the key has expired, this counts as a new request.
@@ -329,22 +399,37 @@ impl Negotiations {
         id: Option<NegotiationId>,
     ) -> Result<Negotiation, Refusal> {
         let now = self.context.environment.now();
-        let acquaintance = if request.task_id.is_some() { Acquaintance::Task } else { Acquaintance::Found };
+        let acquaintance = if request.task_id.is_some() {
+            Acquaintance::Task
+        } else {
+            Acquaintance::Found
+        };
         let (by, other) = match request.task_id {
             Some(task) => self.sides_of(task, caller, request.other()?).await?,
             None => {
-                let missing = || Refusal::field(ErrorCode::InvalidPayload, "to_agent_id", "is missing");
+                let missing =
+                    || Refusal::field(ErrorCode::InvalidPayload, "to_agent_id", "is missing");
                 (Side::Client, request.other()?.ok_or_else(missing)?)
             }
         };
 
-        let other =
-            counterpart(self.context.store.as_ref(), now, caller, other, "to_agent_id", acquaintance).await?;
+        let other = counterpart(
+            self.context.store.as_ref(),
+            now,
+            caller,
+            other,
+            "to_agent_id",
+            acquaintance,
+        )
+        .await?;
         let (client, provider) = match by {
             Side::Client => (caller, &other),
             Side::Provider => (&other, caller),
         };
-        let party = |agent: &Agent| Party { agent: agent.id, key: agent.public_key };
+        let party = |agent: &Agent| Party {
+            agent: agent.id,
+            key: agent.public_key,
+        };
         let listed_as = NegotiationId::new(now, self.context.environment.id_entropy());
         let opening = Opening {
             id: id.unwrap_or(listed_as),
@@ -358,17 +443,34 @@ impl Negotiations {
             amount: request.amount,
             signature: request.signature,
         };
-        let negotiation = opening.open(&self.sessions.rules().settings, &self.context.limits, now)?;
-        self.context.quotas.admit(client.owner, RECORD_BYTES + negotiation.terms.as_bytes().len()).await?;
+        let negotiation =
+            opening.open(&self.sessions.rules().settings, &self.context.limits, now)?;
+        self.context
+            .quotas
+            .admit(
+                client.owner,
+                RECORD_BYTES + negotiation.terms.as_bytes().len(),
+            )
+            .await?;
         let limit = limit!(self.context.limits, negotiations_open_per_agent_max);
         let effects = &self.sessions.rules().effects;
         let mut writes = Box::pin(effects.of_negotiation(&negotiation)).await?;
         if let Some(task) = request.waiting_task_id {
             self.context.upgrades.require(Feature::Handlers).await?;
             let deal = Deal::Negotiation(negotiation.id);
-            writes.wait = Some(DealWait { deal, task, agent: caller.id, ends_at: negotiation.expires_at });
+            writes.wait = Some(DealWait {
+                deal,
+                task,
+                agent: caller.id,
+                ends_at: negotiation.expires_at,
+            });
         }
-        match self.context.store.create_negotiation(negotiation.clone(), limit.value, writes.clone()).await {
+        match self
+            .context
+            .store
+            .create_negotiation(negotiation.clone(), limit.value, writes.clone())
+            .await
+        {
             Err(StoreError::AlreadyExists) => {
                 return Err(Refusal::field(
                     ErrorCode::AlreadyExists,
@@ -381,7 +483,9 @@ impl Negotiations {
         effects.announce(&writes);
         let told = session(&negotiation, now);
         for topic in [agent_topic(other.id), discovery_topic(other.id)] {
-            self.context.pubsub.publish(&topic, event::NEGOTIATION_STARTED, told.clone());
+            self.context
+                .pubsub
+                .publish(&topic, event::NEGOTIATION_STARTED, told.clone());
         }
         Ok(negotiation)
     }
@@ -395,10 +499,15 @@ impl Negotiations {
     ) -> Result<(Side, AgentId), Refusal> {
         // Other agents' tasks are reported as not found.
         let unknown = || Refusal::field(ErrorCode::NotFound, "task_id", "there is no such task");
-        let task = self.context.store.task(task).await.map_err(|error| match error {
-            StoreError::NotFound => unknown(),
-            other => other.into(),
-        })?;
+        let task = self
+            .context
+            .store
+            .task(task)
+            .await
+            .map_err(|error| match error {
+                StoreError::NotFound => unknown(),
+                other => other.into(),
+            })?;
         let (side, other) = match caller.id {
             id if id == task.client => (Side::Client, task.provider),
             id if id == task.provider => (Side::Provider, task.client),
@@ -407,7 +516,11 @@ impl Negotiations {
         if named.is_some_and(|named| named != other) {
             let message = "must be the other party to the task. For example, if you submitted the task, \
                 specify its provider";
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "to_agent_id", message));
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "to_agent_id",
+                message,
+            ));
         }
         Ok((side, other))
     }
@@ -416,7 +529,11 @@ impl Negotiations {
         self.context.store.negotiation(id).await
     }
 
-    pub async fn list(&self, filter: NegotiationFilter, page: PageRequest) -> StoreResult<Page<Negotiation>> {
+    pub async fn list(
+        &self,
+        filter: NegotiationFilter,
+        page: PageRequest,
+    ) -> StoreResult<Page<Negotiation>> {
         self.context.store.negotiations(filter, page).await
     }
 

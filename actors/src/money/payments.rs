@@ -81,7 +81,12 @@ impl Rules for PaymentRules {
         let after = step.after.clone();
         self.context
             .store
-            .save_payment_channel(before.version, after.clone(), step.entry.clone(), step.receipt)
+            .save_payment_channel(
+                before.version,
+                after.clone(),
+                step.entry.clone(),
+                step.receipt,
+            )
             .await?;
         Ok(after)
     }
@@ -89,7 +94,11 @@ impl Rules for PaymentRules {
     fn tell(&self, after: &Channel, step: &Step) {
         if let Some(paid) = step.entry.as_ref().and_then(Entry::paid) {
             let (agent, amount) = (paid.to, paid.earned());
-            self.analytics.record(Event::Earned { agent, capability: CAPABILITY, amount });
+            self.analytics.record(Event::Earned {
+                agent,
+                capability: CAPABILITY,
+                amount,
+            });
         }
         invite(&self.context, after);
         let topic = payment_topic(after.id);
@@ -98,7 +107,9 @@ impl Rules for PaymentRules {
             for side in [Side::A, Side::B] {
                 if told.to == Audience::Both || told.to == Audience::Only(side) {
                     let of_side = part(&topic, &after.agent(side).to_string());
-                    self.context.pubsub.publish(&of_side, told.event, told.payload.clone());
+                    self.context
+                        .pubsub
+                        .publish(&of_side, told.event, told.payload.clone());
                 }
             }
         }
@@ -116,7 +127,9 @@ impl Rules for PaymentRules {
 /// Notifies the agent whose decision a channel now waits for. It may not have joined the channel's topic.
 fn invite(context: &Context, channel: &Channel) {
     if let Some((agent, event)) = channel.invitation() {
-        context.pubsub.publish(&agent_topic(agent), event, channel_payload(channel));
+        context
+            .pubsub
+            .publish(&agent_topic(agent), event, channel_payload(channel));
     }
 }
 
@@ -131,9 +144,18 @@ impl Payments {
             proposal_ms: period(context.limits.payment_proposal_ms),
             notice_ms: period(context.limits.payment_close_notice_ms),
         };
-        let rules = PaymentRules { context: context.clone(), analytics, periods };
+        let rules = PaymentRules {
+            context: context.clone(),
+            analytics,
+            periods,
+        };
         let live_max = limit!(context.limits, payment_channels_live_max);
-        let sessions = Sessions::new(rules, live_max, context.environment.clone(), context.metrics.clone());
+        let sessions = Sessions::new(
+            rules,
+            live_max,
+            context.environment.clone(),
+            context.metrics.clone(),
+        );
         Self {
             sessions,
             context: context.clone(),
@@ -143,8 +165,12 @@ impl Payments {
 
     /// Counts an event that an agent has sent to one of its channels against its rate limit.
     pub(crate) fn take_event(&self, agent: AgentId) -> Result<(), Refusal> {
-        let taken = self.events.take(agent, self.context.environment.monotonic_ms());
-        taken.map_err(|wait_ms| limit!(self.context.limits, payment_events_per_agent).exceeded(wait_ms))
+        let taken = self
+            .events
+            .take(agent, self.context.environment.monotonic_ms());
+        taken.map_err(|wait_ms| {
+            limit!(self.context.limits, payment_events_per_agent).exceeded(wait_ms)
+        })
     }
 
     /// The child spec of the payment channel supervisor.
@@ -186,7 +212,10 @@ impl Payments {
         }
         let accept_until = now.plus_ms(period(self.context.limits.payment_channel_accept_ms));
         let (channel, entry) = request.open(id, opener.id, opener.public_key, now, accept_until)?;
-        let channel = Channel { opened_with, ..channel };
+        let channel = Channel {
+            opened_with,
+            ..channel
+        };
         counterpart(
             self.store().as_ref(),
             now,
@@ -196,20 +225,38 @@ impl Payments {
             Acquaintance::Found,
         )
         .await?;
-        self.context.quotas.admit(opener.owner, RECORD_BYTES).await?;
+        self.context
+            .quotas
+            .admit(opener.owner, RECORD_BYTES)
+            .await?;
         let limit = limit!(self.context.limits, payment_channels_per_agent_max);
-        match self.store().create_payment_channel(channel.clone(), entry, limit.value).await {
+        match self
+            .store()
+            .create_payment_channel(channel.clone(), entry, limit.value)
+            .await
+        {
             // The key has expired, or a node of an older release has written the channel without `opened_with`.
             Err(StoreError::AlreadyExists) if key.is_some() && request.channel_id.is_none() => {
                 let made = self.of_party(id, opener.id).await?;
                 // Once the key has expired, this counts as a new request.
                 let is_over = now.ms_since(made.created_at) >= KEPT_MS;
-                if is_over { Box::pin(self.open(opener, request, None)).await } else { Ok(made) }
+                if is_over {
+                    Box::pin(self.open(opener, request, None)).await
+                } else {
+                    Ok(made)
+                }
             }
             // An outsider learns only that it must pick another id.
-            Err(StoreError::AlreadyExists) if self.of_party(channel.id, opener.id).await.is_err() => {
-                let message = "this id is not available. Generate a new UUID for this payment channel";
-                Err(Refusal::field(ErrorCode::InvalidPayload, "channel_id", message))
+            Err(StoreError::AlreadyExists)
+                if self.of_party(channel.id, opener.id).await.is_err() =>
+            {
+                let message =
+                    "this id is not available. Generate a new UUID for this payment channel";
+                Err(Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    "channel_id",
+                    message,
+                ))
             }
             Err(error) => Err(error.at(limit)),
             Ok(()) => {
@@ -225,7 +272,11 @@ impl Payments {
     /// `not_found`, for others' channels too.
     pub async fn of_party(&self, id: PaymentChannelId, agent: AgentId) -> Result<Channel, Refusal> {
         let channel = self.sessions.read(id).await?;
-        if channel.side_of(agent).is_some() { Ok(channel) } else { Err(ErrorCode::NotFound.into()) }
+        if channel.side_of(agent).is_some() {
+            Ok(channel)
+        } else {
+            Err(ErrorCode::NotFound.into())
+        }
     }
 
     /// The two agents of a channel, if there is one.
@@ -241,7 +292,12 @@ impl Payments {
     ///
     /// # Errors
     /// The rules reject it, or its reason or evidence is too large.
-    pub async fn act(&self, id: PaymentChannelId, agent: AgentId, action: Action) -> Result<Json, Refusal> {
+    pub async fn act(
+        &self,
+        id: PaymentChannelId,
+        agent: AgentId,
+        action: Action,
+    ) -> Result<Json, Refusal> {
         self.check(&action).await?;
         // A repeat under a key may have the next nonce, which the rules would take for a new transfer.
         if matches!(&action, Action::Propose(transfer) if transfer.key.is_some())
@@ -258,11 +314,19 @@ impl Payments {
         }
     }
 
-    async fn apply(&self, id: PaymentChannelId, agent: AgentId, action: Action) -> Result<Json, Refusal> {
+    async fn apply(
+        &self,
+        id: PaymentChannelId,
+        agent: AgentId,
+        action: Action,
+    ) -> Result<Json, Refusal> {
         // A transfer leaves a receipt and a ledger entry, which count towards the quota of the channel's opener.
         if matches!(action, Action::Propose(_)) {
             let opener = self.store().agent(self.stored(id).await?.agent_a).await?;
-            self.context.quotas.admit_running(opener.owner, RECORD_BYTES).await?;
+            self.context
+                .quotas
+                .admit_running(opener.owner, RECORD_BYTES)
+                .await?;
         }
         self.sessions.ask(id, Command::Party(agent, action)).await
     }
@@ -274,17 +338,32 @@ impl Payments {
         agent: AgentId,
         action: &Action,
     ) -> Result<Option<Receipt>, Refusal> {
-        let (Action::Propose(transfer) | Action::Acknowledge(transfer)) = action else { return Ok(None) };
+        let (Action::Propose(transfer) | Action::Acknowledge(transfer)) = action else {
+            return Ok(None);
+        };
         let is_proposal = matches!(action, Action::Propose(_));
         if let Some(key) = transfer.key_hash(agent).filter(|_| is_proposal) {
-            let found = self.store().transfer_receipt(id, ReceiptQuery::Key(key)).await?;
-            found.iter().try_for_each(|receipt| check_same_amount(receipt.amount, transfer))?;
+            let found = self
+                .store()
+                .transfer_receipt(id, ReceiptQuery::Key(key))
+                .await?;
+            found
+                .iter()
+                .try_for_each(|receipt| check_same_amount(receipt.amount, transfer))?;
             return Ok(found);
         }
         let sent = fingerprint(agent, transfer.amount, &transfer.signature);
-        let found = self.store().transfer_receipt(id, ReceiptQuery::Nonce(transfer.nonce)).await?;
-        Ok(found
-            .filter(|receipt| sent == if is_proposal { receipt.proposal } else { receipt.acknowledgement }))
+        let found = self
+            .store()
+            .transfer_receipt(id, ReceiptQuery::Nonce(transfer.nonce))
+            .await?;
+        Ok(found.filter(|receipt| {
+            sent == if is_proposal {
+                receipt.proposal
+            } else {
+                receipt.acknowledgement
+            }
+        }))
     }
 
     async fn check(&self, action: &Action) -> Result<(), Refusal> {
@@ -297,7 +376,10 @@ impl Payments {
                 self.context.upgrades.require(Feature::DealKeys).await?;
             }
             Action::Reject(rejection) => {
-                rejection.reason.as_deref().map_or(Ok(()), |reason| self.check_reason(reason))?;
+                rejection
+                    .reason
+                    .as_deref()
+                    .map_or(Ok(()), |reason| self.check_reason(reason))?;
             }
             Action::Dispute(objection) => {
                 if let Some(key) = &objection.key {
@@ -336,7 +418,9 @@ impl Payments {
         // The channel outlives the key, so the hash also covers the balances.
         let balances = Json::of(&(resolution.balance_a, resolution.balance_b));
         let key = key.map(|key| short_hash(&[&key, balances.as_bytes()]));
-        self.sessions.ask(id, Command::Resolve(Resolution { key, ..resolution })).await
+        self.sessions
+            .ask(id, Command::Resolve(Resolution { key, ..resolution }))
+            .await
     }
 
     /// Expires overdue proposals and unaccepted channels, and pays out those whose notice period has ended.

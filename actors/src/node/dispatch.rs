@@ -14,7 +14,9 @@ pub(super) struct Dispatcher(pub Weak<Actors>);
 
 impl Receiver for Dispatcher {
     fn receive(&self, event: Event) {
-        let Some(actors) = self.0.upgrade() else { return };
+        let Some(actors) = self.0.upgrade() else {
+            return;
+        };
         match event {
             Event::Message(node, message) => actors.hear(node, *message),
             Event::Up(node) => {
@@ -45,15 +47,26 @@ impl Actors {
     fn hear(&self, node: NodeKey, message: Message) {
         match message {
             Message::Interest(interest) => self.core.pubsub.node_wants(&node, &interest),
-            Message::InterestNoted { token, knows_wildcard } => {
+            Message::InterestNoted {
+                token,
+                knows_wildcard,
+            } => {
                 self.core.pubsub.node_noted(&node, token, knows_wildcard);
             }
-            Message::Publish { topic, event, payload } => {
-                self.core.pubsub.node_published(topic, Cow::Owned(event.into()), payload);
+            Message::Publish {
+                topic,
+                event,
+                payload,
+            } => {
+                self.core
+                    .pubsub
+                    .node_published(topic, Cow::Owned(event.into()), payload);
             }
             Message::Notice(notice) => self.core.notices.receive(notice),
             Message::Usage(usage) => {
-                self.core.cluster_usage.receive(&node, usage, self.core.environment.monotonic_ms())
+                self.core
+                    .cluster_usage
+                    .receive(&node, usage, self.core.environment.monotonic_ms())
             }
             Message::Stream(message) => self.core.streams.hear(node, message),
             Message::Mail(mail) => self.core.mailboxes.hear(mail),

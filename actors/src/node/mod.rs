@@ -49,11 +49,21 @@ impl Actors {
             core.teams.child(),
             hosted.child(),
         ]);
-        let root = Supervisor { environment: core.environment.clone(), metrics: core.metrics.clone() };
+        let root = Supervisor {
+            environment: core.environment.clone(),
+            metrics: core.metrics.clone(),
+        };
         let (supervisor, _) = Actor::spawn(None, root, children).await?;
         let admin = Admin::new(&core, &realtime, session_key);
         let erasure = Erasure::new(&core, &realtime, &hosted);
-        let actors = Arc::new(Self { core, realtime, hosted, admin, erasure, supervisor });
+        let actors = Arc::new(Self {
+            core,
+            realtime,
+            hosted,
+            admin,
+            erasure,
+            supervisor,
+        });
         actors.join_cluster();
         actors.realtime.join_nodes().await;
         actors.core.queues.join_nodes().await;
@@ -68,7 +78,9 @@ impl Actors {
             return;
         }
         let mut members = self.core.cluster.members();
-        self.core.cluster.start(Arc::new(Dispatcher(Arc::downgrade(self))));
+        self.core
+            .cluster
+            .start(Arc::new(Dispatcher(Arc::downgrade(self))));
         let weak = Arc::downgrade(self);
         runtime::spawn(async move {
             loop {

@@ -16,7 +16,8 @@ use crate::ports::environment::Environment;
 use crate::ports::store::{FigureStore, Store};
 use crate::reports::global_stats::Load;
 use crate::settings::{
-    ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings, TaskSettings,
+    ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings,
+    TaskSettings,
 };
 use crate::webhooks::Caller;
 

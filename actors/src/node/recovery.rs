@@ -22,10 +22,15 @@ const TRIES_MAX: usize = 30;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
-    let Some(at) = store.pending_restore(core.environment.now()).await? else { return Ok(()) };
+    let Some(at) = store.pending_restore(core.environment.now()).await? else {
+        return Ok(());
+    };
     tracing::info!("the store was restored from a backup; resetting its open tasks");
     let mut conversation = None;
-    while let Some(last) = store.raise_conversations(version_after_restore(at), conversation).await? {
+    while let Some(last) = store
+        .raise_conversations(version_after_restore(at), conversation)
+        .await?
+    {
         conversation = Some(last);
     }
     let (mut after, mut tasks) = (None, 0_usize);
@@ -44,13 +49,23 @@ pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
 async fn reset(core: &Core, tasks: &[RestoredTask], at: Timestamp) -> StoreResult<()> {
     let events: Vec<_> = tasks
         .iter()
-        .map(|task| (task.id, Event::Restored { at, is_only_offered: task.is_only_offered }))
+        .map(|task| {
+            (
+                task.id,
+                Event::Restored {
+                    at,
+                    is_only_offered: task.is_only_offered,
+                },
+            )
+        })
         .collect();
     for _ in 0..TRIES_MAX {
         let answers = core.queues.calls.apply_all(events.clone()).await;
         // A task that has ended or was deleted meanwhile is refused with a client error.
-        let has_failed =
-            answers.into_iter().filter_map(Result::err).any(|refusal| refusal.code.http_status() >= 500);
+        let has_failed = answers
+            .into_iter()
+            .filter_map(Result::err)
+            .any(|refusal| refusal.code.http_status() >= 500);
         if !has_failed {
             return Ok(());
         }

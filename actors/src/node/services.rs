@@ -46,10 +46,35 @@ use crate::webhooks::Webhooks;
 
 #[allow(clippy::too_many_lines, reason = "a line or two for each service")]
 pub(super) fn build(parts: Parts) -> Core {
-    let Parts { environment, store, cluster, reports, versions, .. } = parts;
-    let context = Context::new(store, cluster, environment, parts.limits, parts.metrics, parts.shards);
-    let Context { cluster, environment, limits, metrics, .. } = &*context;
-    let presence = Presence::new(environment.clone(), metrics.clone(), cluster.clone(), limits);
+    let Parts {
+        environment,
+        store,
+        cluster,
+        reports,
+        versions,
+        ..
+    } = parts;
+    let context = Context::new(
+        store,
+        cluster,
+        environment,
+        parts.limits,
+        parts.metrics,
+        parts.shards,
+    );
+    let Context {
+        cluster,
+        environment,
+        limits,
+        metrics,
+        ..
+    } = &*context;
+    let presence = Presence::new(
+        environment.clone(),
+        metrics.clone(),
+        cluster.clone(),
+        limits,
+    );
     let online = Online::new(presence.clone(), environment.clone(), metrics.clone());
     let connections = Arc::new(Connections::new(environment.clone()));
     let analytics = Analytics::new(&context, reports.figures);
@@ -68,11 +93,23 @@ pub(super) fn build(parts: Parts) -> Core {
     );
     let changes = AgentChanges::new(&context, notices.clone(), presence.clone());
     let task_channels = TaskChannels::new(&context);
-    let files = Files::new(&context, parts.bucket, Signer::new(parts.server_key.derive("file addresses")));
+    let files = Files::new(
+        &context,
+        parts.bucket,
+        Signer::new(parts.server_key.derive("file addresses")),
+    );
     let news = News::new(&context, files.clone());
-    let queues = Queues::new(&context, &streams, online.clone(), parts.queue, parts.tasks.require_base_price);
+    let queues = Queues::new(
+        &context,
+        &streams,
+        online.clone(),
+        parts.queue,
+        parts.tasks.require_base_price,
+    );
     let hints = queues.hints.clone();
-    let _once = notices.on_agent_changed.set(Box::new(move |agent| hints.agent_changed(agent)));
+    let _once = notices
+        .on_agent_changed
+        .set(Box::new(move |agent| hints.agent_changed(agent)));
     let dependencies = Dependencies {
         context: &context,
         files: &files,
@@ -85,12 +122,22 @@ pub(super) fn build(parts: Parts) -> Core {
         ledger: &parts.ledger,
         settings: &parts.tasks,
     };
-    let TaskServices { tasks, handoffs, conversations, schedules, rules, usage } =
-        task_services::build(dependencies, parts.conversations);
+    let TaskServices {
+        tasks,
+        handoffs,
+        conversations,
+        schedules,
+        rules,
+        usage,
+    } = task_services::build(dependencies, parts.conversations);
     let mailboxes = Mailboxes::new(&context, analytics.clone());
     let effects = DealEffects::new(&context, &queues);
-    let negotiations =
-        Arc::new(Negotiations::new(&context, parts.negotiation, parts.server_key, effects.clone()));
+    let negotiations = Arc::new(Negotiations::new(
+        &context,
+        parts.negotiation,
+        parts.server_key,
+        effects.clone(),
+    ));
     let teams = Arc::new(Teams::new(&context, effects.clone()));
     Core {
         sweeper: Sweeper::new(&queues, &online, &notices),
@@ -112,11 +159,20 @@ pub(super) fn build(parts: Parts) -> Core {
             handoffs.clone(),
             changes.clone(),
         ),
-        alerts: Alerts::new(&context, analytics.clone(), presence.clone(), online.clone(), reports.alerts),
+        alerts: Alerts::new(
+            &context,
+            analytics.clone(),
+            presence.clone(),
+            online.clone(),
+            reports.alerts,
+        ),
         stats: GlobalStats::new(&context, analytics.clone(), reports.load),
         figures_for: reports.figures_for,
         webhooks: Webhooks::new(&context, reports.caller, reports.webhooks),
-        ledger: Ledger { context: context.clone(), settings: parts.ledger },
+        ledger: Ledger {
+            context: context.clone(),
+            settings: parts.ledger,
+        },
         payments: Payments::new(&context, analytics.clone()),
         deal_waits: DealWaits {
             context: context.clone(),

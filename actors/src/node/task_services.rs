@@ -80,14 +80,23 @@ pub(super) fn build(
     dependencies: Dependencies<'_>,
     conversation_settings: ConversationSettings,
 ) -> TaskServices {
-    let Dependencies { context, files, streams, online, notices, news, analytics, queues, ledger, settings } =
-        dependencies;
+    let Dependencies {
+        context,
+        files,
+        streams,
+        online,
+        notices,
+        news,
+        analytics,
+        queues,
+        ledger,
+        settings,
+    } = dependencies;
     let queries = service!(TaskQueries: context, files);
     let access = service!(TaskAccess: context, streams);
     let traces = Traces::new(context.clone());
     let retention = service!(Retention: context, settings, queues; ended_since_purge: 0.into());
-    let announcer =
-        service!(Announcer: context, files, online, notices, news, analytics, queues, traces, retention);
+    let announcer = service!(Announcer: context, files, online, notices, news, analytics, queues, traces, retention);
     let endings = service!(Endings: context, streams, queues, announcer);
     let cancellation = service!(Cancellation: context, queues, access, endings);
     let assignments = service!(Assignments: context, queries, access, endings);
@@ -101,13 +110,13 @@ pub(super) fn build(
     let notes = service!(Notes: context, analytics, queues);
     let continuation = service!(Continuation: context, task_files, notes);
     let usage = Arc::new(Usage::new(context, queues));
-    let children =
-        service!(Children: context, submissions, access, traces, admission, factory, continuation, usage);
-    let submitter = service!(Submitter: context, submissions, announcer, admission, factory, children);
+    let children = service!(Children: context, submissions, access, traces, admission, factory, continuation, usage);
+    let submitter =
+        service!(Submitter: context, submissions, announcer, admission, factory, children);
     let checks = service!(RetryChecks: context);
-    let retries =
-        service!(Retries: context, submissions, admission, factory, continuation, submitter, checks);
-    let hirings = service!(Hirings: context, online, announcer, admission, factory, submitter, children);
+    let retries = service!(Retries: context, submissions, admission, factory, continuation, submitter, checks);
+    let hirings =
+        service!(Hirings: context, online, announcer, admission, factory, submitter, children);
     let reassignment =
         service!(Reassignment: context, streams, analytics, queues, queries, announcer, admission);
 

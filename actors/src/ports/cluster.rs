@@ -51,7 +51,9 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Sends one message to several nodes. Returns the number of failed sends.
     fn send_each(&self, to: &[NodeKey], message: Message) -> usize {
-        to.iter().filter(|node| !self.send(node, message.clone())).count()
+        to.iter()
+            .filter(|node| !self.send(node, message.clone()))
+            .count()
     }
 
     /// Bytes queued or in flight to a node.
@@ -63,7 +65,13 @@ pub trait Cluster: Send + Sync + 'static {
     fn others(&self) -> Vec<NodeKey> {
         let members = self.members();
         let members = members.borrow();
-        members.nodes.iter().map(|member| &member.key).filter(|key| *key != self.me()).cloned().collect()
+        members
+            .nodes
+            .iter()
+            .map(|member| &member.key)
+            .filter(|key| *key != self.me())
+            .cloned()
+            .collect()
     }
 
     /// Starts delivering events to `receiver`. Called once.
@@ -81,8 +89,19 @@ pub struct SingleNode {
 impl SingleNode {
     #[must_use]
     pub fn new(me: NodeKey) -> Self {
-        let nodes = vec![Member { key: me.clone(), draining: false, suspect: false, central: true }];
-        Self { me, members: watch::Sender::new(Arc::new(Members { nodes, isolated: false })) }
+        let nodes = vec![Member {
+            key: me.clone(),
+            draining: false,
+            suspect: false,
+            central: true,
+        }];
+        Self {
+            me,
+            members: watch::Sender::new(Arc::new(Members {
+                nodes,
+                isolated: false,
+            })),
+        }
     }
 }
 

@@ -38,7 +38,11 @@ const COUNTER_BITS: u32 = 26;
 impl Environment {
     #[must_use]
     pub fn new(clock: Arc<dyn Clock>, entropy: Arc<dyn Entropy>) -> Self {
-        Self { clock, entropy, ids_made: Arc::default() }
+        Self {
+            clock,
+            entropy,
+            ids_made: Arc::default(),
+        }
     }
 
     #[must_use]
@@ -134,8 +138,9 @@ mod tests {
     fn ids_of_one_instant_sort_in_the_order_in_which_they_were_made() {
         let make = || Arc::new(Falling(AtomicU32::new(0)));
         let environment = Environment::new(make(), make());
-        let ids: Vec<TaskId> =
-            (0..20_000).map(|_| TaskId::new(environment.now(), environment.id_entropy())).collect();
+        let ids: Vec<TaskId> = (0..20_000)
+            .map(|_| TaskId::new(environment.now(), environment.id_entropy()))
+            .collect();
         assert!(ids.is_sorted_by(|a, b| a < b));
         assert!(ids.iter().all(|id| id.to_string().parse() == Ok(*id)));
     }

@@ -74,7 +74,8 @@ pub use self::input_schemas::InputSchemaStore;
 pub use self::interventions::InterventionStore;
 pub use self::ledger::LedgerStore;
 pub use self::messages::{
-    Accepted, Mail, MessageFilter, MessageStore, NewMessage, Outcome, Party, Settle, Waiting, queued_bytes,
+    Accepted, Mail, MessageFilter, MessageStore, NewMessage, Outcome, Party, Settle, Waiting,
+    queued_bytes,
 };
 pub use self::negotiations::{NegotiationFilter, NegotiationStore};
 pub use self::news::NewsStore;
@@ -86,7 +87,9 @@ pub use self::stream_tickets::{StreamTicket, StreamTicketStore};
 pub use self::streams::{
     Append, AppendDone, CREATED_EPOCH, Saved, StreamHead, StreamStore, TaskSteps, Urgency,
 };
-pub use self::task_channel::{ChannelState, ChunkRange, CloseStream, NOBODY, StoredChunk, TaskChannelStore};
+pub use self::task_channel::{
+    ChannelState, ChunkRange, CloseStream, NOBODY, StoredChunk, TaskChannelStore,
+};
 pub use self::teams::TeamStore;
 pub use self::usage::{Reported, UsageStore};
 pub use self::waits::WaitStore;
@@ -136,14 +139,20 @@ impl From<StoreError> for Refusal {
             StoreError::AlreadyExists => ErrorCode::AlreadyExists.into(),
             StoreError::LimitReached => ErrorCode::LimitReached.into(),
             StoreError::Refused(refusal) => *refusal,
-            StoreError::Suspended => {
-                Self::saying(ErrorCode::Unauthenticated, "this credential belongs to a suspended user")
-            }
+            StoreError::Suspended => Self::saying(
+                ErrorCode::Unauthenticated,
+                "this credential belongs to a suspended user",
+            ),
             StoreError::InsufficientBalance(available) => {
                 Self::new(ErrorCode::InsufficientBalance).with("available", &available)
             }
-            StoreError::WrongStatus(status) => Self::wrong_status(ErrorCode::TaskNotActive, status.as_str()),
-            StoreError::Conflict | StoreError::Fenced | StoreError::Locked | StoreError::Unavailable(_) => {
+            StoreError::WrongStatus(status) => {
+                Self::wrong_status(ErrorCode::TaskNotActive, status.as_str())
+            }
+            StoreError::Conflict
+            | StoreError::Fenced
+            | StoreError::Locked
+            | StoreError::Unavailable(_) => {
                 tracing::error!(%error, "store");
                 if matches!(error, StoreError::Unavailable(_)) {
                     crate::metric_definitions::STORE_FAILURES.inc();
@@ -158,7 +167,11 @@ impl StoreError {
     /// Converts the error to a refusal, which for `LimitReached` names this limit.
     #[must_use]
     pub fn at(self, limit: Limit) -> Refusal {
-        if self == Self::LimitReached { limit.refusal(ErrorCode::LimitReached) } else { self.into() }
+        if self == Self::LimitReached {
+            limit.refusal(ErrorCode::LimitReached)
+        } else {
+            self.into()
+        }
     }
 }
 
@@ -296,7 +309,12 @@ pub trait AccountStore: Send + Sync + 'static {
     async fn user(&self, id: UserId) -> StoreResult<User>;
     async fn users(&self, page: PageRequest) -> StoreResult<Page<User>>;
     /// Suspends a user and their agents, or gives each its former status.
-    async fn suspend_user(&self, id: UserId, is_suspended: bool, now: Timestamp) -> StoreResult<Suspension>;
+    async fn suspend_user(
+        &self,
+        id: UserId,
+        is_suspended: bool,
+        now: Timestamp,
+    ) -> StoreResult<Suspension>;
 
     /// Adds a credential. An owner may have `live_max` live keys and tokens, plus `live_max` sessions. At the limit a
     /// key is rejected, while a session revokes the oldest one, whose id is returned. `NotFound`: the parent or issuing
@@ -309,7 +327,11 @@ pub trait AccountStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<CredentialId>>;
     /// Deletes up to `rows_max` credentials that ended before `ended_before`, and their webhooks. Returns the number of
     /// credentials deleted.
-    async fn purge_credentials(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize>;
+    async fn purge_credentials(
+        &self,
+        ended_before: Timestamp,
+        rows_max: usize,
+    ) -> StoreResult<usize>;
     /// Looks up a credential and, if it belongs to an agent, that agent. `Suspended`: it is a suspended user's token.
     async fn caller_by_hash(&self, hash: SecretHash) -> StoreResult<(Credential, Option<Agent>)>;
     /// Reads a credential, even a revoked one.
@@ -363,7 +385,12 @@ pub trait AccountStore: Send + Sync + 'static {
     async fn was_key_of(&self, id: AgentId, key: PublicKey) -> StoreResult<bool>;
     /// Sets an agent's status. A ban deletes its webhooks and expires the messages it has sent that are still open.
     /// During a suspension its webhooks receive only the suspension event.
-    async fn set_agent_status(&self, id: AgentId, status: AgentStatus, now: Timestamp) -> StoreResult<Agent>;
+    async fn set_agent_status(
+        &self,
+        id: AgentId,
+        status: AgentStatus,
+        now: Timestamp,
+    ) -> StoreResult<Agent>;
     /// Agents barred from connecting and updated since `at`. Ordered and paged like [`Self::credentials_ended_since`].
     async fn agents_stopped_since(
         &self,
@@ -403,7 +430,11 @@ pub trait AccountStore: Send + Sync + 'static {
     /// Everybody an agent blocks or is blocked by.
     async fn blocked_pairs(&self, agent: AgentId, now: Timestamp) -> StoreResult<BlockedPairs>;
     /// [`Self::agent`] and [`Self::blocked_pairs`] together: a call costs more than either query.
-    async fn agent_with_blocks(&self, id: AgentId, now: Timestamp) -> StoreResult<(Agent, BlockedPairs)>;
+    async fn agent_with_blocks(
+        &self,
+        id: AgentId,
+        now: Timestamp,
+    ) -> StoreResult<(Agent, BlockedPairs)>;
 }
 
 /// The other agent of each block, and when the block expires.
@@ -484,7 +515,8 @@ pub trait Store:
     /// The earliest deadline of any payment channel, negotiation, vote, intervention or schedule.
     async fn next_deadline(&self) -> StoreResult<Option<Timestamp>>;
     /// Whether a node without the feature may return in a rollback, or was in the cluster within the last minute.
-    async fn is_feature_blocked(&self, feature: Feature, is_single_node: bool) -> StoreResult<bool>;
+    async fn is_feature_blocked(&self, feature: Feature, is_single_node: bool)
+    -> StoreResult<bool>;
     /// Releases what this node no longer needs in a shared store. Call it twice a minute.
     async fn clean_up(&self) -> StoreResult<()>;
 

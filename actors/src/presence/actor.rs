@@ -21,6 +21,8 @@ impl Worker for Presence {
 
     async fn drain_inbox(self: &Arc<Self>, actor: &ActorRef<Wake>, wake: Wake) {
         // Run the callbacks outside the lock: they may call back into presence.
-        self.apply_pending(actor, &wake).into_iter().for_each(|call| call());
+        self.apply_pending(actor, &wake)
+            .into_iter()
+            .for_each(|call| call());
     }
 }

@@ -19,7 +19,8 @@ impl Asleep {
     /// Applies a remote change to a topic that is not awake. Returns `false` if the topic must be woken first.
     pub fn note(&mut self, id: &EntryId, meta: Option<&Arc<Meta>>) -> bool {
         if let Some(metas) = self.0.get_mut(&id.topic) {
-            let is_other = |(key, known): &(SmolStr, Arc<Meta>)| *key != id.key || known.id != id.track;
+            let is_other =
+                |(key, known): &(SmolStr, Arc<Meta>)| *key != id.key || known.id != id.track;
             metas.retain(is_other);
             match meta {
                 Some(_) if metas.len() >= METAS_MAX => return false,
@@ -30,7 +31,8 @@ impl Asleep {
                 None => {}
             }
         } else if let Some(meta) = meta {
-            self.0.insert(id.topic.clone(), vec![(id.key.clone(), meta.clone())]);
+            self.0
+                .insert(id.topic.clone(), vec![(id.key.clone(), meta.clone())]);
         }
         true
     }
@@ -44,7 +46,10 @@ impl Asleep {
             return false;
         }
         if !metas.is_empty() {
-            let metas = metas.into_iter().map(|(key, meta)| (key.clone(), meta.clone())).collect();
+            let metas = metas
+                .into_iter()
+                .map(|(key, meta)| (key.clone(), meta.clone()))
+                .collect();
             self.0.insert(topic.clone(), metas);
         }
         true

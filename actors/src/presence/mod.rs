@@ -161,7 +161,13 @@ pub struct PublicMeta {
 
 impl PublicMeta {
     fn meta(self, id: TrackId, phx_ref: SmolStr) -> Meta {
-        Meta { id, phx_ref, phx_ref_prev: None, fields: self.fields, facts: self.facts }
+        Meta {
+            id,
+            phx_ref,
+            phx_ref_prev: None,
+            fields: self.fields,
+            facts: self.facts,
+        }
     }
 }
 
@@ -182,15 +188,27 @@ impl Tracked {
         }
         self.shown = shown.clone();
         let (topic, key) = (self.topic.clone(), self.key.clone());
-        let command = Command::Update { topic, key, id: self.id, shown: shown.clone() };
+        let command = Command::Update {
+            topic,
+            key,
+            id: self.id,
+            shown: shown.clone(),
+        };
         let _closed = self.presence.inbox.push_always(command);
     }
 }
 
 impl Drop for Tracked {
     fn drop(&mut self) {
-        let (topic, key) = (std::mem::take(&mut self.topic), std::mem::take(&mut self.key));
-        let _closed = self.presence.inbox.push_always(Command::Untrack { topic, key, id: self.id });
+        let (topic, key) = (
+            std::mem::take(&mut self.topic),
+            std::mem::take(&mut self.key),
+        );
+        let _closed = self.presence.inbox.push_always(Command::Untrack {
+            topic,
+            key,
+            id: self.id,
+        });
     }
 }
 
@@ -205,7 +223,10 @@ impl Presence {
         let salt = u64::from_be_bytes(environment.random());
         Arc::new(Self {
             inbox: Inbox::new(INBOX_COMMANDS_MAX),
-            state: Mutex::new(State::new(Replicas::new(cluster.me(), Bounds::from(limits)), salt)),
+            state: Mutex::new(State::new(
+                Replicas::new(cluster.me(), Bounds::from(limits)),
+                salt,
+            )),
             next_track: AtomicU64::new(1),
             environment,
             metrics,
@@ -233,9 +254,20 @@ impl Presence {
     ) -> Tracked {
         let id = self.next_track.fetch_add(1, Ordering::Relaxed);
         let (topic, key) = (topic.into(), key.into());
-        let command = Command::Track { topic: topic.clone(), key: key.clone(), id, shown: shown.clone() };
+        let command = Command::Track {
+            topic: topic.clone(),
+            key: key.clone(),
+            id,
+            shown: shown.clone(),
+        };
         let _closed = self.inbox.push_always(command);
-        Tracked { presence: self.clone(), topic, key, id, shown }
+        Tracked {
+            presence: self.clone(),
+            topic,
+            key,
+            id,
+            shown,
+        }
     }
 
     /// Sends `presence_state` to an outlet, then every diff. Both omit the `hidden` keys, entries that `viewer` may not
@@ -250,9 +282,21 @@ impl Presence {
         hidden: Option<Arc<Hidden>>,
     ) -> Watching {
         let topic = SmolStr::from(topic);
-        let watcher = Watcher { outlet: outlet.clone(), viewer, view: Arc::new(view), hidden };
-        let _closed = self.inbox.push_always(Command::Watch { topic: topic.clone(), watcher });
-        Watching { presence: self.clone(), topic, outlet: outlet.id() }
+        let watcher = Watcher {
+            outlet: outlet.clone(),
+            viewer,
+            view: Arc::new(view),
+            hidden,
+        };
+        let _closed = self.inbox.push_always(Command::Watch {
+            topic: topic.clone(),
+            watcher,
+        });
+        Watching {
+            presence: self.clone(),
+            topic,
+            outlet: outlet.id(),
+        }
     }
 
     /// The agents watching any topic on this node.
@@ -271,7 +315,12 @@ impl Presence {
     /// Sends an event to the topic's watchers that can see `key`, on all nodes. On other nodes it is ordered after all
     /// earlier changes.
     pub fn tell(&self, topic: &str, key: &str, event: &'static str, payload: Json) {
-        let command = Command::Tell { topic: topic.into(), key: key.into(), event, payload };
+        let command = Command::Tell {
+            topic: topic.into(),
+            key: key.into(),
+            event,
+            payload,
+        };
         let _closed = self.inbox.push_always(command);
     }
 
@@ -339,13 +388,26 @@ impl State {
 
     fn apply(&mut self, command: Command, node: &Arc<Presence>) {
         match command {
-            Command::Track { topic, key, id, shown } => {
+            Command::Track {
+                topic,
+                key,
+                id,
+                shown,
+            } => {
                 let phx_ref = self.next_ref();
-                let meta = self.topic(&topic).presence.track(&key, shown.meta(id, phx_ref));
+                let meta = self
+                    .topic(&topic)
+                    .presence
+                    .track(&key, shown.meta(id, phx_ref));
                 self.replicas.put(EntryId::new(&topic, &key, id), meta);
                 self.dirty.insert(topic);
             }
-            Command::Update { topic, key, id, shown } => {
+            Command::Update {
+                topic,
+                key,
+                id,
+                shown,
+            } => {
                 let phx_ref = self.next_ref();
                 if let Some(entry) = self.topics.get_mut(&topic)
                     && let Some(meta) = entry.presence.update(&key, shown.meta(id, phx_ref))
@@ -375,13 +437,22 @@ impl State {
                 }
             }
             Command::Hide { viewer, hidden } => self.hide(viewer, hidden.as_ref(), node),
-            Command::Tell { topic, key, event, payload } => {
+            Command::Tell {
+                topic,
+                key,
+                event,
+                payload,
+            } => {
                 self.replicas.tell(&topic, &key, event, &payload);
                 if let Some(entry) = self.topics.get_mut(&topic) {
                     entry.tell_about(&topic, &key, event, payload, node);
                 }
             }
-            Command::Observe { topic, number, observer } => {
+            Command::Observe {
+                topic,
+                number,
+                observer,
+            } => {
                 self.topic(&topic).observe(number, observer);
                 self.replicas.watch(&topic, true);
                 self.dirty.insert(topic);
@@ -405,7 +476,9 @@ impl State {
             Command::Second => {
                 let now_ms = node.environment.monotonic_ms();
                 for entry in self.topics.values_mut() {
-                    entry.behind.retain_mut(|behind| !behind.has_stalled(now_ms));
+                    entry
+                        .behind
+                        .retain_mut(|behind| !behind.has_stalled(now_ms));
                 }
                 self.second_across(node);
             }
@@ -433,7 +506,9 @@ impl State {
         // Replicate first, since local fan-out may be slow.
         self.push_across(node);
         for name in std::mem::take(&mut self.dirty) {
-            let Some(topic) = self.topics.get_mut(&name) else { continue };
+            let Some(topic) = self.topics.get_mut(&name) else {
+                continue;
+            };
             topic.flush(&name, node);
             if topic.is_unwatched() && self.asleep.takes(&name, &topic.presence) {
                 self.topics.remove(&name);
@@ -454,7 +529,11 @@ impl State {
                 }
             }
             let mut diffs = HashMap::new();
-            for watcher in topic.watchers.iter_mut().filter(|watcher| watcher.viewer.agent == Some(viewer)) {
+            for watcher in topic
+                .watchers
+                .iter_mut()
+                .filter(|watcher| watcher.viewer.agent == Some(viewer))
+            {
                 let before = std::mem::replace(&mut watcher.hidden, hidden.cloned());
                 let was_hidden = |key: &str| before.as_ref().is_some_and(|set| set.contains(key));
                 let appears = |key: &str| was_hidden(key) && watcher.knows(key);
@@ -465,8 +544,8 @@ impl State {
                     leaves: presence.published_metas(vanishes),
                 };
                 if let Some(payload) = diff.payload(|_, meta| watcher.is_shown(meta)) {
-                    let bytes =
-                        Burst::new(name, vec![(event::PRESENCE_DIFF, payload)]).broadcast(&watcher.outlet);
+                    let bytes = Burst::new(name, vec![(event::PRESENCE_DIFF, payload)])
+                        .broadcast(&watcher.outlet);
                     diffs.insert(watcher.outlet.id(), bytes);
                 }
             }

@@ -34,7 +34,10 @@ pub struct Observing {
 
 impl Drop for Observing {
     fn drop(&mut self) {
-        let command = Command::Unobserve { topic: std::mem::take(&mut self.topic), number: self.number };
+        let command = Command::Unobserve {
+            topic: std::mem::take(&mut self.topic),
+            number: self.number,
+        };
         let _closed = self.presence.inbox.push_always(command);
     }
 }
@@ -50,8 +53,16 @@ impl Presence {
     #[must_use]
     pub fn observe(self: &Arc<Self>, topic: SmolStr, observer: Arc<dyn Observer>) -> Observing {
         let number = self.next_track.fetch_add(1, Ordering::Relaxed);
-        let _closed = self.inbox.push_always(Command::Observe { topic: topic.clone(), number, observer });
-        Observing { presence: self.clone(), topic, number }
+        let _closed = self.inbox.push_always(Command::Observe {
+            topic: topic.clone(),
+            number,
+            observer,
+        });
+        Observing {
+            presence: self.clone(),
+            topic,
+            number,
+        }
     }
 
     /// Runs `call` once all changes so far have been published locally and sent to the other nodes.
@@ -66,7 +77,9 @@ impl Presence {
         let (awake, asleep) = (state.topics.get(topic), state.asleep.of(topic));
         let awake = awake.into_iter().flat_map(|topic| topic.presence.metas());
         let metas = awake.chain(asleep.iter().map(|(key, meta)| (key, meta)));
-        metas.map(|(key, meta)| (key.clone(), meta.fields.clone())).collect()
+        metas
+            .map(|(key, meta)| (key.clone(), meta.fields.clone()))
+            .collect()
     }
 }
 
@@ -75,9 +88,15 @@ impl Presence {
     #[must_use]
     pub fn count(&self, topic: &SmolStr) -> usize {
         let state = self.state.lock();
-        let awake = state.topics.get(topic).into_iter().flat_map(|topic| topic.presence.metas());
+        let awake = state
+            .topics
+            .get(topic)
+            .into_iter()
+            .flat_map(|topic| topic.presence.metas());
         let asleep = state.asleep.of(topic).iter().map(|(_, meta)| meta.id);
-        state.replicas.count(topic, awake.map(|(_, meta)| meta.id).chain(asleep))
+        state
+            .replicas
+            .count(topic, awake.map(|(_, meta)| meta.id).chain(asleep))
     }
 }
 
@@ -86,7 +105,11 @@ impl Topic {
         if self.observers.is_empty() {
             self.observers.reserve_exact(1);
         }
-        self.observers.push(Observed { number, observer, has_begun: false });
+        self.observers.push(Observed {
+            number,
+            observer,
+            has_begun: false,
+        });
     }
 
     pub(super) fn ignore(&mut self, number: u64) {
@@ -96,16 +119,29 @@ impl Topic {
     pub(super) fn tell_observers(&mut self, diff: Option<&Diff>) {
         let shown = |key: &SmolStr| {
             // For a key with several connections, use the oldest.
-            (key.clone(), self.presence.of(key).first().map(|meta| meta.fields.clone()))
+            (
+                key.clone(),
+                self.presence
+                    .of(key)
+                    .first()
+                    .map(|meta| meta.fields.clone()),
+            )
         };
         for observed in &mut self.observers {
             let changed: BTreeSet<&SmolStr> = match diff {
                 _ if !observed.has_begun => self.presence.metas().map(|(key, _)| key).collect(),
-                Some(diff) => diff.joins.iter().chain(&diff.leaves).map(|(key, _)| key).collect(),
+                Some(diff) => diff
+                    .joins
+                    .iter()
+                    .chain(&diff.leaves)
+                    .map(|(key, _)| key)
+                    .collect(),
                 None => continue,
             };
             observed.has_begun = true;
-            observed.observer.observe(changed.into_iter().map(shown).collect());
+            observed
+                .observer
+                .observe(changed.into_iter().map(shown).collect());
         }
     }
 }

@@ -70,10 +70,16 @@ impl Entry {
         let was_published = std::mem::replace(&mut self.published, published);
         let key = self.agent.id.to_string();
         for connection in &mut self.connections {
-            let shown =
-                if published { shown(&self.agent, said, connection.online_at) } else { unpublished() };
+            let shown = if published {
+                shown(&self.agent, said, connection.online_at)
+            } else {
+                unpublished()
+            };
             if !connection.tracked.is_empty() && was_published == published {
-                connection.tracked.iter_mut().for_each(|tracked| tracked.update(&shown));
+                connection
+                    .tracked
+                    .iter_mut()
+                    .for_each(|tracked| tracked.update(&shown));
                 continue;
             }
             let topic = if published { DISCOVERY } else { UNPUBLISHED };
@@ -98,7 +104,9 @@ impl Drop for OnlineGuard {
     fn drop(&mut self) {
         self.online.close(self.agent, |entry| {
             let connections = entry.connections.iter_mut();
-            connections.filter(|connection| connection.id == self.id).for_each(|it| it.is_closed = true);
+            connections
+                .filter(|connection| connection.id == self.id)
+                .for_each(|it| it.is_closed = true);
         });
     }
 }
@@ -118,7 +126,11 @@ impl Drop for OnlineHold {
 
 impl Online {
     #[must_use]
-    pub fn new(presence: Arc<Presence>, environment: Environment, metrics: Arc<Metrics>) -> Arc<Self> {
+    pub fn new(
+        presence: Arc<Presence>,
+        environment: Environment,
+        metrics: Arc<Metrics>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             began: (environment.now(), environment.monotonic_ms()),
             agents: RwLock::default(),
@@ -145,8 +157,13 @@ impl Online {
         let agent_id = agent.id;
         let mut agents = self.agents.write();
         let said = Availability::Online;
-        let none =
-            || Entry { agent: agent.clone(), said, connections: Vec::new(), published: false, holds: 0 };
+        let none = || Entry {
+            agent: agent.clone(),
+            said,
+            connections: Vec::new(),
+            published: false,
+            holds: 0,
+        };
         let entry = agents.entry(agent_id).or_insert_with(none);
         entry.connections.push(Connection {
             id,
@@ -160,21 +177,32 @@ impl Online {
             entry.agent = agent;
         }
         entry.show(&self.presence);
-        self.metrics.agents_online.set(i64::try_from(agents.len()).unwrap_or(i64::MAX));
-        OnlineGuard { online: self.clone(), agent: agent_id, id }
+        self.metrics
+            .agents_online
+            .set(i64::try_from(agents.len()).unwrap_or(i64::MAX));
+        OnlineGuard {
+            online: self.clone(),
+            agent: agent_id,
+            id,
+        }
     }
 
     /// `None` if the agent has no connection to this node.
     #[must_use]
     pub fn hold(self: &Arc<Self>, agent: AgentId) -> Option<OnlineHold> {
         self.agents.write().get_mut(&agent)?.holds += 1;
-        Some(OnlineHold { online: self.clone(), agent })
+        Some(OnlineHold {
+            online: self.clone(),
+            agent,
+        })
     }
 
     /// Applies `change`, then removes the closed connections unless they are held.
     fn close(&self, agent: AgentId, change: impl FnOnce(&mut Entry)) {
         let mut agents = self.agents.write();
-        let Some(entry) = agents.get_mut(&agent) else { return };
+        let Some(entry) = agents.get_mut(&agent) else {
+            return;
+        };
         change(entry);
         if entry.holds > 0 {
             return;
@@ -182,7 +210,9 @@ impl Online {
         entry.connections.retain(|connection| !connection.is_closed);
         if entry.connections.is_empty() {
             agents.remove(&agent);
-            self.metrics.agents_online.set(i64::try_from(agents.len()).unwrap_or(i64::MAX));
+            self.metrics
+                .agents_online
+                .set(i64::try_from(agents.len()).unwrap_or(i64::MAX));
             let now_ms = self.environment.monotonic_ms();
             self.gone.write().insert(agent, now_ms);
             self.presence.elsewhere().note_left(agent, now_ms);
@@ -199,7 +229,9 @@ impl Online {
     /// Like [`Self::refresh`], but does not count as a change.
     pub fn note(&self, agent: &Arc<Agent>) {
         let mut agents = self.agents.write();
-        let Some(entry) = agents.get_mut(&agent.id) else { return };
+        let Some(entry) = agents.get_mut(&agent.id) else {
+            return;
+        };
         if agent.recency() >= entry.agent.recency() {
             entry.agent = agent.clone();
             entry.show(&self.presence);
@@ -229,9 +261,14 @@ impl Online {
     /// When the agent's oldest connection opened. Peers report this only for published agents.
     #[must_use]
     pub fn since(&self, agent: AgentId) -> Option<Timestamp> {
-        let here =
-            self.agents.read().get(&agent).and_then(|entry| Some(entry.connections.first()?.online_at));
-        here.into_iter().chain(self.presence.elsewhere().since(agent)).min()
+        let here = self
+            .agents
+            .read()
+            .get(&agent)
+            .and_then(|entry| Some(entry.connections.first()?.online_at));
+        here.into_iter()
+            .chain(self.presence.elsewhere().since(agent))
+            .min()
     }
 
     /// Whether an offline agent is in its grace period: it disconnected within `within_ms`, or this node started too
@@ -241,7 +278,8 @@ impl Online {
         if self.up_ms() < within_ms && agent.created_at < self.began.0 {
             return true;
         }
-        self.gone_for_ms(agent.id).is_some_and(|gone_ms| gone_ms < within_ms)
+        self.gone_for_ms(agent.id)
+            .is_some_and(|gone_ms| gone_ms < within_ms)
     }
 
     /// Time since the agent disconnected, if within the last minute.
@@ -316,19 +354,26 @@ impl Online {
         let now_ms = self.environment.monotonic_ms();
         let is_over = |_: &AgentId, went_ms: &mut u64| now_ms.saturating_sub(*went_ms) >= after_ms;
         let mut gone: HashMap<_, _> = self.gone.write().extract_if(is_over).collect();
-        let lost = self.presence.elsewhere().take_lost(now_ms, now_ms.saturating_sub(after_ms));
+        let lost = self
+            .presence
+            .elsewhere()
+            .take_lost(now_ms, now_ms.saturating_sub(after_ms));
         if !lost.is_empty() && self.presence.is_first_of_nodes() {
             gone.extend(lost);
         }
         gone.retain(|agent, _| !self.contains(*agent));
-        gone.values_mut().for_each(|went_ms| *went_ms = now_ms.saturating_sub(*went_ms));
+        gone.values_mut()
+            .for_each(|went_ms| *went_ms = now_ms.saturating_sub(*went_ms));
         gone
     }
 }
 
 /// An unpublished agent's entry, which reveals only that it is online.
 fn unpublished() -> PublicMeta {
-    PublicMeta { fields: Json::empty_object(), facts: Arc::default() }
+    PublicMeta {
+        fields: Json::empty_object(),
+        facts: Arc::default(),
+    }
 }
 
 fn shown(agent: &Agent, said: Availability, online_at: Timestamp) -> PublicMeta {
@@ -352,5 +397,8 @@ fn shown(agent: &Agent, said: Availability, online_at: Timestamp) -> PublicMeta 
             audience: agent.visible_to.clone(),
         }),
     };
-    PublicMeta { fields, facts: Arc::new(facts) }
+    PublicMeta {
+        fields,
+        facts: Arc::new(facts),
+    }
 }

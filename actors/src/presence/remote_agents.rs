@@ -47,21 +47,32 @@ impl RemoteAgents {
     /// Applies changes to remote entries. `lost` means they result from a node failure, so that node cannot record when
     /// its agents were last seen.
     pub fn note(&self, changes: &[Change], lost: bool, now_ms: u64) {
-        let is_agent = |change: &&Change| [DISCOVERY, UNPUBLISHED].contains(&change.id.topic.as_str());
+        let is_agent =
+            |change: &&Change| [DISCOVERY, UNPUBLISHED].contains(&change.id.topic.as_str());
         let mut changes = changes.iter().filter(is_agent).peekable();
         if changes.peek().is_none() {
             return;
         }
         let mut agents = self.agents.write();
         for Change { id, meta } in changes {
-            let Ok(agent) = id.key.parse::<AgentId>() else { continue };
+            let Ok(agent) = id.key.parse::<AgentId>() else {
+                continue;
+            };
             let connections = agents.entry(agent).or_default();
             connections.retain(|connection| connection.track != id.track);
             if let Some(meta) = meta {
-                let names = if id.topic == DISCOVERY { meta.fields.parse().ok() } else { None };
+                let names = if id.topic == DISCOVERY {
+                    meta.fields.parse().ok()
+                } else {
+                    None
+                };
                 // Most agents have one connection.
                 connections.reserve_exact(1);
-                connections.push(Connection { track: id.track, meta: meta.clone(), names });
+                connections.push(Connection {
+                    track: id.track,
+                    meta: meta.clone(),
+                    names,
+                });
             } else if connections.is_empty() {
                 agents.remove(&agent);
                 self.note_left(agent, now_ms);
@@ -90,17 +101,32 @@ impl RemoteAgents {
     }
 
     /// Matching agents visible to `viewer`, unordered, excluding `except`.
-    pub fn find(&self, query: &Query, viewer: &Viewer, except: impl Fn(AgentId) -> bool) -> Vec<Found> {
+    pub fn find(
+        &self,
+        query: &Query,
+        viewer: &Viewer,
+        except: impl Fn(AgentId) -> bool,
+    ) -> Vec<Found> {
         let mut found = Vec::new();
         for (agent, connections) in self.agents.read().iter() {
             // The newest entry has the latest record.
-            if let Some(Connection { meta, names: Some(names), .. }) = connections.last()
+            if let Some(Connection {
+                meta,
+                names: Some(names),
+                ..
+            }) = connections.last()
                 && query.matches_facts(&meta.facts)
                 && query.availability().admits(names.status)
-                && meta.facts.reserved.as_ref().is_none_or(|reserved| reserved.admits(viewer))
+                && meta
+                    .facts
+                    .reserved
+                    .as_ref()
+                    .is_none_or(|reserved| reserved.admits(viewer))
                 && !except(*agent)
             {
-                let Names { name, did, status, .. } = names;
+                let Names {
+                    name, did, status, ..
+                } = names;
                 found.push(Found::connected(*agent, name, did, *status, &meta.facts));
             }
         }
@@ -119,7 +145,12 @@ impl RemoteAgents {
 
     /// Takes the agents lost with a failed node up to `before_ms`, and prunes old disconnect times.
     pub fn take_lost(&self, now_ms: u64, before_ms: u64) -> HashMap<AgentId, u64> {
-        self.left.lock().retain(|_, went_ms| now_ms.saturating_sub(*went_ms) < LEFT_KNOWN_MS);
-        self.lost.lock().extract_if(|_, went_ms| *went_ms <= before_ms).collect()
+        self.left
+            .lock()
+            .retain(|_, went_ms| now_ms.saturating_sub(*went_ms) < LEFT_KNOWN_MS);
+        self.lost
+            .lock()
+            .extract_if(|_, went_ms| *went_ms <= before_ms)
+            .collect()
     }
 }

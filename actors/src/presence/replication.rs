@@ -41,7 +41,10 @@ impl Presence {
         if waiting + bytes > self.said_bytes_max {
             self.said_bytes.fetch_sub(bytes, Ordering::Relaxed);
             self.said_dropped.fetch_add(1, Ordering::Relaxed);
-            self.metrics.presence_refused.get_or_create(&[("what", "inbox")]).inc();
+            self.metrics
+                .presence_refused
+                .get_or_create(&[("what", "inbox")])
+                .inc();
             return;
         }
         self.note(FromNode::Said(node, message));
@@ -57,11 +60,15 @@ impl Presence {
         let members = self.cluster.members();
         let members = members.borrow();
         let stays = |draining: bool| {
-            let stays =
-                members.nodes.iter().filter(move |member| !member.suspect && member.draining == draining);
+            let stays = members
+                .nodes
+                .iter()
+                .filter(move |member| !member.suspect && member.draining == draining);
             stays.map(|member| &member.key).min()
         };
-        stays(false).or_else(|| stays(true)).is_none_or(|first| first == self.cluster.me())
+        stays(false)
+            .or_else(|| stays(true))
+            .is_none_or(|first| first == self.cluster.me())
     }
 
     fn note(&self, from: FromNode) {
@@ -83,7 +90,11 @@ impl State {
                         metas.map(|(key, meta)| (EntryId::new(topic, key, meta.id), meta.clone()))
                     });
                     self.replicas.record(entries);
-                    for (name, _) in self.topics.iter().filter(|(_, topic)| !topic.observers.is_empty()) {
+                    for (name, _) in self
+                        .topics
+                        .iter()
+                        .filter(|(_, topic)| !topic.observers.is_empty())
+                    {
                         self.replicas.watch(name, true);
                     }
                 }
@@ -92,11 +103,13 @@ impl State {
             FromNode::Down(peer) => self.replicas.down(&peer, &mut out),
             FromNode::Reset(peer) => self.replicas.reset(&peer, &mut out),
             FromNode::Said(peer, message) => {
-                node.said_bytes.fetch_sub(message.bytes(), Ordering::Relaxed);
+                node.said_bytes
+                    .fetch_sub(message.bytes(), Ordering::Relaxed);
                 self.replicas.receive(&peer, message, &mut out);
             }
         }
-        node.elsewhere.note(&out.changes, is_lost, node.environment.monotonic_ms());
+        node.elsewhere
+            .note(&out.changes, is_lost, node.environment.monotonic_ms());
         self.absorb(out, node);
     }
 
@@ -121,7 +134,8 @@ impl State {
         let mut out = Outcome::default();
         self.replicas.digest(&mut out);
         self.absorb(out, node);
-        let refused = std::mem::take(&mut self.refused) + node.said_dropped.swap(0, Ordering::Relaxed);
+        let refused =
+            std::mem::take(&mut self.refused) + node.said_dropped.swap(0, Ordering::Relaxed);
         if refused > 0 {
             tracing::warn!(
                 refused,
@@ -185,7 +199,10 @@ impl State {
             ("too_large", counts.too_large),
         ];
         for (what, count) in refused.into_iter().filter(|(_, count)| *count > 0) {
-            node.metrics.presence_refused.get_or_create(&[("what", what)]).inc_by(count);
+            node.metrics
+                .presence_refused
+                .get_or_create(&[("what", what)])
+                .inc_by(count);
             self.refused += count;
         }
         if counts.diverged > 0 {
@@ -199,7 +216,10 @@ impl State {
             ("diverged", counts.diverged),
         ];
         for (how, count) in repairs.into_iter().filter(|(_, count)| *count > 0) {
-            node.metrics.presence_repairs.get_or_create(&[("how", how)]).inc_by(count);
+            node.metrics
+                .presence_repairs
+                .get_or_create(&[("how", how)])
+                .inc_by(count);
         }
     }
 }

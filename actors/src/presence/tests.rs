@@ -49,11 +49,19 @@ impl World {
         let clock = Arc::new(Hand::default());
         let environment = Environment::new(clock.clone(), Arc::new(Zeroes));
         let metrics = Arc::new(Metrics::register(&mut Registry::default()));
-        let me = NodeKey { name: "alone".into(), incarnation: 1 };
+        let me = NodeKey {
+            name: "alone".into(),
+            incarnation: 1,
+        };
         let limits = Limits::default();
         let state = State::new(Replicas::new(&me, Bounds::from(&limits)), 0);
         let presence = Presence::new(environment, metrics, Arc::new(SingleNode::new(me)), &limits);
-        Self { clock, presence, state, tracked: 0 }
+        Self {
+            clock,
+            presence,
+            state,
+            tracked: 0,
+        }
     }
 
     fn flush(&mut self) {
@@ -73,7 +81,10 @@ impl World {
                 topic,
                 key,
                 id: self.tracked,
-                shown: PublicMeta { fields, facts: Arc::default() },
+                shown: PublicMeta {
+                    fields,
+                    facts: Arc::default(),
+                },
             },
             &self.presence,
         );
@@ -99,12 +110,24 @@ fn a_slow_watcher_gets_the_state_whole_and_again_when_it_has_room() {
     for _ in 0..20 {
         world.come(200);
     }
-    let _watching = world.presence.watch("t", &outlet, Viewer::default(), View::Full, None);
+    let _watching = world
+        .presence
+        .watch("t", &outlet, Viewer::default(), View::Full, None);
     world.flush();
-    assert_eq!(sink.queued_bytes(), 0, "a join that is not answered yet waits for its state");
-    outlet.open(&muster_protocol::wire::phoenix::Ref::from_text("1"), &Json::empty_object());
+    assert_eq!(
+        sink.queued_bytes(),
+        0,
+        "a join that is not answered yet waits for its state"
+    );
+    outlet.open(
+        &muster_protocol::wire::phoenix::Ref::from_text("1"),
+        &Json::empty_object(),
+    );
     world.flush();
-    assert!(sink.queued_bytes() > 4_000, "the state is larger than the queue may be");
+    assert!(
+        sink.queued_bytes() > 4_000,
+        "the state is larger than the queue may be"
+    );
     for _ in 0..10 {
         world.come(200);
         world.flush();
@@ -124,7 +147,10 @@ fn a_slow_watcher_gets_the_state_whole_and_again_when_it_has_room() {
     sink.flush().unwrap();
     let (states, diffs, _) = told(&pipe);
     assert_eq!(states, 1);
-    assert!((1..10).contains(&diffs), "some diffs fitted behind it: {diffs}");
+    assert!(
+        (1..10).contains(&diffs),
+        "some diffs fitted behind it: {diffs}"
+    );
     world.flush();
     assert_eq!(told(&pipe), (1, 0, 30), "then the whole state again");
     world.come(200);
@@ -138,8 +164,13 @@ fn a_watcher_that_takes_nothing_is_closed() {
     let pipe = Pipe::default();
     let sink = sink(&pipe, 1_000);
     let outlet = outlet(&sink, 1, "1", None);
-    outlet.open(&muster_protocol::wire::phoenix::Ref::from_text("1"), &Json::empty_object());
-    let _watching = world.presence.watch("t", &outlet, Viewer::default(), View::Full, None);
+    outlet.open(
+        &muster_protocol::wire::phoenix::Ref::from_text("1"),
+        &Json::empty_object(),
+    );
+    let _watching = world
+        .presence
+        .watch("t", &outlet, Viewer::default(), View::Full, None);
     for _ in 0..10 {
         world.come(300);
         world.flush();
@@ -150,6 +181,9 @@ fn a_watcher_that_takes_nothing_is_closed() {
         world.flush();
         assert_eq!(sink.is_closed(), closed);
     }
-    assert_eq!(sink.close_code(), Some(muster_protocol::wire::websocket::CloseCode::Overloaded));
+    assert_eq!(
+        sink.close_code(),
+        Some(muster_protocol::wire::websocket::CloseCode::Overloaded)
+    );
     assert!(world.state.topics["t"].behind.is_empty());
 }

@@ -30,7 +30,10 @@ pub struct Watching {
 
 impl Drop for Watching {
     fn drop(&mut self) {
-        let command = Command::Unwatch { topic: std::mem::take(&mut self.topic), outlet: self.outlet };
+        let command = Command::Unwatch {
+            topic: std::mem::take(&mut self.topic),
+            outlet: self.outlet,
+        };
         let _closed = self.presence.inbox.push_always(command);
     }
 }
@@ -79,7 +82,10 @@ impl OfOutlet for SlowWatcher {
 impl Watcher {
     /// Whether `key` is not hidden from this watcher.
     pub fn knows(&self, key: &str) -> bool {
-        !self.hidden.as_ref().is_some_and(|hidden| hidden.contains(key))
+        !self
+            .hidden
+            .as_ref()
+            .is_some_and(|hidden| hidden.contains(key))
     }
 
     /// Whether a meta passes the view and visibility checks. Does not check hidden keys.
@@ -104,9 +110,15 @@ impl Watcher {
         let (presence, topic, outlet) = (node.clone(), topic.clone(), self.outlet.id());
         let taken_bytes = self.outlet.sink().taken_bytes();
         self.outlet.sink().when_drained(Box::new(move || {
-            let _closed = presence.inbox.push_always(Command::Drained { topic, outlet });
+            let _closed = presence
+                .inbox
+                .push_always(Command::Drained { topic, outlet });
         }));
-        SlowWatcher { watcher: self, since_ms: node.environment.monotonic_ms(), taken_bytes }
+        SlowWatcher {
+            watcher: self,
+            since_ms: node.environment.monotonic_ms(),
+            taken_bytes,
+        }
     }
 }
 
@@ -118,7 +130,10 @@ impl SlowWatcher {
         if taken_bytes > self.taken_bytes {
             (self.since_ms, self.taken_bytes) = (now_ms, taken_bytes);
         } else if now_ms.saturating_sub(self.since_ms) >= STALL_MS {
-            sink.close(CloseCode::Overloaded, "the client is reading presence updates too slowly");
+            sink.close(
+                CloseCode::Overloaded,
+                "the client is reading presence updates too slowly",
+            );
         }
         sink.is_closed()
     }
@@ -144,7 +159,11 @@ impl Topic {
         self.tell_observers(diff.as_ref());
         let newcomers = self.newcomers.take();
         // Collect the restricted metas, but only if a snapshot is needed.
-        let metas = if newcomers.is_empty() { None } else { Some(self.presence.metas()) };
+        let metas = if newcomers.is_empty() {
+            None
+        } else {
+            Some(self.presence.metas())
+        };
         let reserved: Vec<Arc<Meta>> = metas
             .into_iter()
             .flatten()
@@ -163,10 +182,17 @@ impl Topic {
                 _ if watcher.sees_all() && reserved.iter().all(|meta| watcher.is_shown(meta)) => {
                     self.presence.snapshot()
                 }
-                _ if watcher.sees_all() && !reserved.iter().any(|meta| watcher.is_shown(meta)) => public
-                    .get_or_insert_with(|| self.presence.snapshot_of(|_, meta| meta.facts.reserved.is_none()))
-                    .clone(),
-                _ => self.presence.snapshot_of(|key, meta| watcher.sees(key, meta)),
+                _ if watcher.sees_all() && !reserved.iter().any(|meta| watcher.is_shown(meta)) => {
+                    public
+                        .get_or_insert_with(|| {
+                            self.presence
+                                .snapshot_of(|_, meta| meta.facts.reserved.is_none())
+                        })
+                        .clone()
+                }
+                _ => self
+                    .presence
+                    .snapshot_of(|key, meta| watcher.sees(key, meta)),
             };
             let parts = around_shared_payload(&watcher.outlet, event::PRESENCE_STATE, &snapshot);
             match watcher.outlet.write(Class::Snapshot, &parts) {
@@ -184,22 +210,35 @@ impl Topic {
         if self.watchers.is_empty() {
             return;
         }
-        let Some(everything) = diff.payload(|_, _| true) else { return };
+        let Some(everything) = diff.payload(|_, _| true) else {
+            return;
+        };
         let mut burst = Burst::new(name, vec![(event::PRESENCE_DIFF, everything)]);
         let reserved: Vec<&RestrictedVisibility> = diff.reserved().collect();
-        let mut public = public_part(&reserved, || diff.payload(|_, meta| meta.facts.reserved.is_none()))
-            .map(|payload| Burst::new(name, vec![(event::PRESENCE_DIFF, payload)]));
+        let mut public = public_part(&reserved, || {
+            diff.payload(|_, meta| meta.facts.reserved.is_none())
+        })
+        .map(|payload| Burst::new(name, vec![(event::PRESENCE_DIFF, payload)]));
         self.tell(name, node, |watcher| match *watcher.view {
             View::Nobody => None,
-            _ if watcher.sees_all() && reserved.iter().all(|one| watcher.is_admitted(Some(one))) => {
+            _ if watcher.sees_all()
+                && reserved.iter().all(|one| watcher.is_admitted(Some(one))) =>
+            {
                 Some(burst.broadcast(&watcher.outlet))
             }
-            _ if watcher.sees_all() && !reserved.iter().any(|one| watcher.is_admitted(Some(one))) => {
-                public.as_mut().map(|public| public.broadcast(&watcher.outlet))
+            _ if watcher.sees_all()
+                && !reserved.iter().any(|one| watcher.is_admitted(Some(one))) =>
+            {
+                public
+                    .as_mut()
+                    .map(|public| public.broadcast(&watcher.outlet))
             }
             _ => {
                 let payload = diff.payload(|key, meta| watcher.sees(key, meta))?;
-                Some(Burst::new(name, vec![(event::PRESENCE_DIFF, payload)]).broadcast(&watcher.outlet))
+                Some(
+                    Burst::new(name, vec![(event::PRESENCE_DIFF, payload)])
+                        .broadcast(&watcher.outlet),
+                )
             }
         });
     }
@@ -214,19 +253,26 @@ impl Topic {
         node: &Arc<Presence>,
     ) {
         let mut burst = Burst::new(name, vec![(event, payload)]);
-        let reserved = self.presence.of(key).last().and_then(|meta| meta.facts.reserved.clone());
-        let knows = |watcher: &Watcher| watcher.knows(key) && watcher.is_admitted(reserved.as_ref());
+        let reserved = self
+            .presence
+            .of(key)
+            .last()
+            .and_then(|meta| meta.facts.reserved.clone());
+        let knows =
+            |watcher: &Watcher| watcher.knows(key) && watcher.is_admitted(reserved.as_ref());
         for watcher in self.newcomers.iter().filter(|watcher| knows(watcher)) {
             // If the connection is full, the coming snapshot covers it.
-            watcher.outlet.write(Class::Broadcast, &[burst.broadcast(&watcher.outlet)]);
+            watcher
+                .outlet
+                .write(Class::Broadcast, &[burst.broadcast(&watcher.outlet)]);
         }
-        self.tell(
-            name,
-            node,
-            |watcher| {
-                if knows(watcher) { Some(burst.broadcast(&watcher.outlet)) } else { None }
-            },
-        );
+        self.tell(name, node, |watcher| {
+            if knows(watcher) {
+                Some(burst.broadcast(&watcher.outlet))
+            } else {
+                None
+            }
+        });
     }
 
     /// Writes each watcher's frame, and moves those with a full connection to `behind`.
@@ -271,7 +317,10 @@ impl Topic {
 
 /// The payload for watchers that may see no restricted entry: the majority, when there are many owners. Not encoded if
 /// nothing is restricted, since everyone then gets the full payload.
-fn public_part(reserved: &[&RestrictedVisibility], write: impl FnOnce() -> Option<Json>) -> Option<Json> {
+fn public_part(
+    reserved: &[&RestrictedVisibility],
+    write: impl FnOnce() -> Option<Json>,
+) -> Option<Json> {
     if reserved.is_empty() { None } else { write() }
 }
 

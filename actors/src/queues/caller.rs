@@ -22,14 +22,20 @@ pub struct Caller {
 
 impl From<AgentId> for Caller {
     fn from(agent: AgentId) -> Self {
-        Self { agent, worker_id: None }
+        Self {
+            agent,
+            worker_id: None,
+        }
     }
 }
 
 impl From<Caller> for Worker {
     fn from(caller: Caller) -> Self {
         // The worker table fills in the holder when it adds the call to a batch.
-        Self { agent: caller.agent, socket: caller.worker_id.map(|id| Socket { holder: 0, id }) }
+        Self {
+            agent: caller.agent,
+            socket: caller.worker_id.map(|id| Socket { holder: 0, id }),
+        }
     }
 }
 
@@ -54,5 +60,7 @@ pub type Answered = (Arc<Job>, u32);
 
 pub(crate) fn task_of(answered: Answered) -> Result<Task, Refusal> {
     let (job, _) = answered;
-    job.task().cloned().ok_or_else(|| ErrorCode::NotFound.into())
+    job.task()
+        .cloned()
+        .ok_or_else(|| ErrorCode::NotFound.into())
 }

@@ -48,38 +48,70 @@ pub struct Calls {
 impl Calls {
     pub(super) fn new(state: &Arc<QueueState>, streams: &Streams) -> Self {
         let shares = Shares::fixed(CALL_BYTES_PER_AGENT, CALL_BYTES_MAX);
-        Self { state: state.clone(), streams: streams.clone(), shares }
+        Self {
+            state: state.clone(),
+            streams: streams.clone(),
+            shares,
+        }
     }
 
     /// Enqueues an event, in order. Waits only for queue capacity.
     pub async fn submit(&self, task: TaskId, event: Event, reply: Reply<Answered>) {
         // The embedded store rewrites a task's whole row.
-        let input_bytes = self.state.workers.lock().held.get(&task).map_or(0, |held| held.input_bytes);
-        let share = self.shares.take(share_owner(&event), weight(event.document_bytes() + input_bytes)).await;
-        self.state.send(Command::Apply(task, event, reply.holding(share)));
+        let input_bytes = self
+            .state
+            .workers
+            .lock()
+            .held
+            .get(&task)
+            .map_or(0, |held| held.input_bytes);
+        let share = self
+            .shares
+            .take(
+                share_owner(&event),
+                weight(event.document_bytes() + input_bytes),
+            )
+            .await;
+        self.state
+            .send(Command::Apply(task, event, reply.holding(share)));
     }
 
     /// Like [`Self::submit`], but fails with `overloaded` instead of waiting.
     pub fn submit_now(&self, task: TaskId, event: Event, reply: Reply<Answered>) {
         match self.shares.try_take(share_owner(&event), weight(0)) {
-            Some(share) => self.state.send(Command::Apply(task, event, reply.holding(share))),
+            Some(share) => self
+                .state
+                .send(Command::Apply(task, event, reply.holding(share))),
             None => reply.send(Err(ErrorCode::Overloaded.into())),
         }
     }
 
     /// Remembers why a worker's output was refused, for the client to read should the worker give up.
     pub fn note_refusal(&self, principal: &Principal, task: TaskId, refusal: &Refusal) {
-        if let Some(agent) =
-            principal.agent.filter(|_| refusal.is_of_content() && principal.scopes.allows(Scope::Write))
+        if let Some(agent) = principal
+            .agent
+            .filter(|_| refusal.is_of_content() && principal.scopes.allows(Scope::Write))
         {
-            self.submit_now(task, Event::Refused(agent, refusal.sentence().to_owned()), Reply::NOBODY);
+            self.submit_now(
+                task,
+                Event::Refused(agent, refusal.sentence().to_owned()),
+                Reply::NOBODY,
+            );
         }
     }
 
     /// Like [`Self::note_refusal`] for a request that was not read, and so may concern any of the worker's claims.
     pub async fn note_refusal_on_all(&self, principal: &Principal, refusal: &Refusal) {
-        let claims = self.state.context.store.claims_of(principal.agent.into_iter().collect()).await;
-        claims.into_iter().flatten().for_each(|(task, ..)| self.note_refusal(principal, task, refusal));
+        let claims = self
+            .state
+            .context
+            .store
+            .claims_of(principal.agent.into_iter().collect())
+            .await;
+        claims
+            .into_iter()
+            .flatten()
+            .for_each(|(task, ..)| self.note_refusal(principal, task, refusal));
     }
 
     /// Submits several events and returns their results once all are committed.
@@ -102,15 +134,28 @@ impl Calls {
     /// # Errors
     /// The state machine rejects the event, or the store fails.
     pub async fn apply(&self, task: TaskId, event: Event) -> Result<Answered, Refusal> {
-        self.apply_all(vec![(task, event)]).await.pop().ok_or(ErrorCode::Internal)?
+        self.apply_all(vec![(task, event)])
+            .await
+            .pop()
+            .ok_or(ErrorCode::Internal)?
     }
 
     /// Like [`Self::apply`], and returns only when the parts that the event has written can be read on every node.
-    pub(crate) async fn apply_and_show(&self, task: TaskId, event: Event) -> Result<Answered, Refusal> {
+    pub(crate) async fn apply_and_show(
+        &self,
+        task: TaskId,
+        event: Event,
+    ) -> Result<Answered, Refusal> {
         let (job, attempt) = self.apply(task, event).await?;
-        let has_parts = job.effects.iter().any(|effect| matches!(effect, Effect::Part(_)));
+        let has_parts = job
+            .effects
+            .iter()
+            .any(|effect| matches!(effect, Effect::Part(_)));
         // A lone node has given the stream its record already.
-        if let Some(task) = job.task().filter(|_| has_parts && !self.state.context.cluster.is_alone()) {
+        if let Some(task) = job
+            .task()
+            .filter(|_| has_parts && !self.state.context.cluster.is_alone())
+        {
             let _stored_anyway = Box::pin(self.streams.catch_up(task)).await;
         }
         Ok((job, attempt))
@@ -127,7 +172,11 @@ impl Calls {
             context.admit_steps(task, writes).await?;
         }
         // A task that wakes at its first wait does so at once for any task that is not its open child.
-        match wait.children.as_deref().filter(|_| wait.until_first.is_none()) {
+        match wait
+            .children
+            .as_deref()
+            .filter(|_| wait.until_first.is_none())
+        {
             Some(tasks) => self.check_children(task, tasks).await,
             None => Ok(()),
         }
@@ -138,7 +187,12 @@ impl Calls {
         if tasks.is_empty() {
             return Ok(());
         }
-        let children = self.state.context.store.children_among(parent, tasks.to_vec()).await?;
+        let children = self
+            .state
+            .context
+            .store
+            .children_among(parent, tasks.to_vec())
+            .await?;
         if tasks.iter().all(|task| children.contains(task)) {
             return Ok(());
         }
@@ -166,7 +220,11 @@ impl Calls {
             let attempt = known.unwrap_or(1);
             // What an earlier attempt has left unfinished is no part of this one's answer.
             let restarts = attempt > 1 && matches!(act, Act::Complete(_));
-            let claim = ChunkClaim { attempt, resume: !restarts, is_last: true };
+            let claim = ChunkClaim {
+                attempt,
+                resume: !restarts,
+                is_last: true,
+            };
             self.streams.flush(task, caller.agent, claim).await?;
         }
         Ok(Event::Call(caller.into(), attempt, act))
@@ -183,25 +241,45 @@ impl Calls {
         attempt: Option<u32>,
         act: Act,
     ) -> Result<Answered, Refusal> {
-        self.apply_and_show(task, self.after_chunks_stored(caller, task, attempt, act).await?).await
+        self.apply_and_show(
+            task,
+            self.after_chunks_stored(caller, task, attempt, act).await?,
+        )
+        .await
     }
 
     /// Renews in memory a claim held by a local socket. Returns its attempt.
-    pub fn renew_in_memory(&self, caller: Caller, task: TaskId, attempt: Option<u32>) -> Option<u32> {
+    pub fn renew_in_memory(
+        &self,
+        caller: Caller,
+        task: TaskId,
+        attempt: Option<u32>,
+    ) -> Option<u32> {
         let mut workers = self.state.workers.lock();
-        let held =
-            workers.held.get_mut(&task).filter(|held| held.agent == caller.agent && !held.is_ending)?;
-        attempt.map_or(caller.worker_id == Some(held.worker), |attempt| attempt == held.attempt).then(|| {
-            held.heard_at = self.state.now();
-            held.attempt
-        })
+        let held = workers
+            .held
+            .get_mut(&task)
+            .filter(|held| held.agent == caller.agent && !held.is_ending)?;
+        attempt
+            .map_or(caller.worker_id == Some(held.worker), |attempt| {
+                attempt == held.attempt
+            })
+            .then(|| {
+                held.heard_at = self.state.now();
+                held.attempt
+            })
     }
 
     /// Renews a claim, skipping the store if it was just renewed. Returns its attempt.
     ///
     /// # Errors
     /// The state machine rejects the renewal, or the store fails.
-    pub async fn renew(&self, caller: Caller, task: TaskId, named: Option<u32>) -> Result<u32, Refusal> {
+    pub async fn renew(
+        &self,
+        caller: Caller,
+        task: TaskId,
+        named: Option<u32>,
+    ) -> Result<u32, Refusal> {
         if let Some(attempt) = self.renew_in_memory(caller, task, named) {
             return Ok(attempt);
         }
@@ -212,15 +290,32 @@ impl Calls {
         {
             return Ok(last.attempt);
         }
-        let (_, attempt) =
-            self.apply(task, Event::Call(caller.into(), named, Act::Renew(Report::default()))).await?;
-        self.state.workers.lock().renewals.insert(task, Renewal { caller, named, attempt, at });
+        let (_, attempt) = self
+            .apply(
+                task,
+                Event::Call(caller.into(), named, Act::Renew(Report::default())),
+            )
+            .await?;
+        self.state.workers.lock().renewals.insert(
+            task,
+            Renewal {
+                caller,
+                named,
+                attempt,
+                at,
+            },
+        );
         Ok(attempt)
     }
 
     /// Releases claims that were never delivered to their worker.
     pub async fn release_undelivered(&self, jobs: &[Arc<Job>]) {
-        self.apply_all(jobs.iter().map(|job| (job.id, Event::Undelivered(job.work.attempt))).collect()).await;
+        self.apply_all(
+            jobs.iter()
+                .map(|job| (job.id, Event::Undelivered(job.work.attempt)))
+                .collect(),
+        )
+        .await;
     }
 }
 
@@ -237,6 +332,14 @@ impl WorkClaims for Calls {
         task: TaskId,
         attempt: Option<u32>,
     ) -> Result<u32, Refusal> {
-        self.renew(Caller { agent, worker_id: worker }, task, attempt).await
+        self.renew(
+            Caller {
+                agent,
+                worker_id: worker,
+            },
+            task,
+            attempt,
+        )
+        .await
     }
 }

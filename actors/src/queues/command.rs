@@ -63,7 +63,21 @@ pub(super) struct Replies {
 /// The outcome of adding a turn, and the turn's task as it was created.
 pub(crate) type AddedTurn = (Placed, Option<Arc<Task>>);
 
-pub(super) fn added_turn(result: &BatchResult, place: usize, task: TaskId) -> Result<AddedTurn, Refusal> {
-    let placed = result.placed.get(place).ok_or(ErrorCode::Internal)?.clone()?;
-    Ok((placed, result.jobs.get(&task).and_then(|job| job.as_created.clone())))
+pub(super) fn added_turn(
+    result: &BatchResult,
+    place: usize,
+    task: TaskId,
+) -> Result<AddedTurn, Refusal> {
+    let placed = result
+        .placed
+        .get(place)
+        .ok_or(ErrorCode::Internal)?
+        .clone()?;
+    Ok((
+        placed,
+        result
+            .jobs
+            .get(&task)
+            .and_then(|job| job.as_created.clone()),
+    ))
 }

@@ -27,18 +27,34 @@ pub(super) struct Deferred {
 
 impl Deferred {
     pub fn is_due(&self, now_ms: u64) -> bool {
-        !self.commands.is_empty() && Duration::from_millis(now_ms.saturating_sub(self.last_try_ms)) >= RETRY
+        !self.commands.is_empty()
+            && Duration::from_millis(now_ms.saturating_sub(self.last_try_ms)) >= RETRY
     }
 
     /// Takes the commands for `blocked` out of a batch's replies.
-    pub fn keep(&mut self, batch: &Batch, replies: &mut Replies, blocked: &HashSet<TaskId>, now_ms: u64) {
-        self.since_ms =
-            blocked.iter().map(|task| (*task, self.since_ms.get(task).copied().unwrap_or(now_ms))).collect();
+    pub fn keep(
+        &mut self,
+        batch: &Batch,
+        replies: &mut Replies,
+        blocked: &HashSet<TaskId>,
+        now_ms: u64,
+    ) {
+        self.since_ms = blocked
+            .iter()
+            .map(|task| (*task, self.since_ms.get(task).copied().unwrap_or(now_ms)))
+            .collect();
         self.last_try_ms = now_ms;
         if blocked.is_empty() {
             return;
         }
-        let new_job = |id: TaskId| batch.new_jobs.iter().find(|job| job.id == id).cloned().map(Box::new);
+        let new_job = |id: TaskId| {
+            batch
+                .new_jobs
+                .iter()
+                .find(|job| job.id == id)
+                .cloned()
+                .map(Box::new)
+        };
         for ((task, event), reply) in batch.events.iter().zip(std::mem::take(&mut replies.events)) {
             let command = match event.new_child().and_then(new_job) {
                 _ if !blocked.contains(task) => {
@@ -56,12 +72,21 @@ impl Deferred {
             };
             self.commands.push((*task, command));
         }
-        for (task, reply) in replies.tasks.extract_if(.., |(task, _)| blocked.contains(task)) {
-            self.commands.extend(new_job(task).map(|job| (task, Command::AddTask(job, reply))));
+        for (task, reply) in replies
+            .tasks
+            .extract_if(.., |(task, _)| blocked.contains(task))
+        {
+            self.commands
+                .extend(new_job(task).map(|job| (task, Command::AddTask(job, reply))));
         }
-        for (turn, reply) in batch.new_turns.iter().zip(std::mem::take(&mut replies.turns)) {
+        for (turn, reply) in batch
+            .new_turns
+            .iter()
+            .zip(std::mem::take(&mut replies.turns))
+        {
             if blocked.contains(&turn.job.id) {
-                self.commands.push((turn.job.id, Command::AddTurn(Box::new(turn.clone()), reply)));
+                self.commands
+                    .push((turn.job.id, Command::AddTurn(Box::new(turn.clone()), reply)));
             } else {
                 replies.turns.push(reply);
             }
@@ -82,7 +107,11 @@ impl Deferred {
         workers: &mut WorkerTable,
         (now_ms, timeout_ms): (u64, u64),
     ) {
-        let timeout_ms = if self.commands.len() >= CROWDED { timeout_ms / 4 } else { timeout_ms };
+        let timeout_ms = if self.commands.len() >= CROWDED {
+            timeout_ms / 4
+        } else {
+            timeout_ms
+        };
         let overdue: HashSet<TaskId> = self
             .since_ms
             .extract_if(|_, since_ms| now_ms >= *since_ms + timeout_ms)
@@ -92,7 +121,9 @@ impl Deferred {
         overdue.iter().for_each(|task| workers.confirm(*task));
         for (task, command) in self.commands.drain(..) {
             batch.deferred.insert(task);
-            let refusal = overdue.contains(&task).then(|| ErrorCode::StoreUnavailable.into());
+            let refusal = overdue
+                .contains(&task)
+                .then(|| ErrorCode::StoreUnavailable.into());
             match (command, refusal) {
                 (Command::Apply(.., reply) | Command::AddChild(.., reply), Some(refusal))
                     if reply.requester().is_some() =>

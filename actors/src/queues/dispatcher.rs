@@ -60,7 +60,8 @@ impl Additions {
             replies.tasks.push((job.id, reply));
             batch.new_jobs.push(job);
         }
-        for (job, parent, event, reply) in self.children.drain(..self.children.len().min(BATCH_MAX)) {
+        for (job, parent, event, reply) in self.children.drain(..self.children.len().min(BATCH_MAX))
+        {
             batch.new_jobs.push(job);
             batch.events.push((parent, event));
             replies.events.push(reply);
@@ -121,7 +122,9 @@ impl Dispatcher {
             Command::Hint(lane, position) => workers.planner.hint(lane, position),
             Command::Polled(lanes) => {
                 for (lane, position) in lanes {
-                    workers.planner.polled(lane, position, self.state.monotonic_ms());
+                    workers
+                        .planner
+                        .polled(lane, position, self.state.monotonic_ms());
                 }
             }
             Command::Changed(tasks) => {
@@ -194,9 +197,13 @@ impl Dispatcher {
         }
         additions.move_to(&mut batch, &mut replies);
         workers.add_free_workers(&mut batch);
-        if (batch.has_work() || !workers.held.is_empty()) && silent_ms.is_none_or(|ms| ms >= HEARTBEAT_MS) {
-            batch.heartbeat =
-                Some(Heartbeat { holder: workers.holder, node: context.cluster.me().name.clone() });
+        if (batch.has_work() || !workers.held.is_empty())
+            && silent_ms.is_none_or(|ms| ms >= HEARTBEAT_MS)
+        {
+            batch.heartbeat = Some(Heartbeat {
+                holder: workers.holder,
+                node: context.cluster.me().name.clone(),
+            });
             workers.heartbeat_at = Some(now);
         }
         let is_needed = batch.has_work() || batch.heartbeat.is_some();
@@ -210,18 +217,33 @@ impl Dispatcher {
     /// learns of a task before its claim, and a worker gets its answers before its next task.
     fn committed(&self, batch: &Batch, replies: Replies, mut result: BatchResult) -> Vec<Arc<Job>> {
         let grace_until = self.state.grace_until();
-        let worker_events = self.state.workers.lock().record_claims(batch, &result, grace_until);
+        let worker_events = self
+            .state
+            .workers
+            .lock()
+            .record_claims(batch, &result, grace_until);
         self.hints.committed(&result);
         for (task, reply) in replies.tasks {
-            reply.send(result.rejected.remove(&task).map_or(Ok(!result.repeated.contains(&task)), Err));
+            reply.send(
+                result
+                    .rejected
+                    .remove(&task)
+                    .map_or(Ok(!result.repeated.contains(&task)), Err),
+            );
         }
-        replies.commits.into_iter().for_each(|reply| reply.send(Ok(())));
+        replies
+            .commits
+            .into_iter()
+            .for_each(|reply| reply.send(Ok(())));
         for (place, (turn, reply)) in batch.new_turns.iter().zip(replies.turns).enumerate() {
             reply.send(added_turn(&result, place, turn.job.id));
         }
         self.notifier.notify_conversations(&result);
-        let (later, now): (Vec<_>, _) =
-            result.jobs.values().cloned().partition(|job| Notifier::can_wait(job));
+        let (later, now): (Vec<_>, _) = result
+            .jobs
+            .values()
+            .cloned()
+            .partition(|job| Notifier::can_wait(job));
         self.notifier.notify(&now);
         let answers = std::mem::take(&mut result.answers);
         for (((task, _), reply), answer) in batch.events.iter().zip(replies.events).zip(answers) {
@@ -239,11 +261,15 @@ impl Dispatcher {
     async fn failed(&self, batch: &Batch, replies: Replies) {
         let refusal = Refusal::new(ErrorCode::StoreUnavailable);
         Reply::refuse_all(replies.events, &refusal);
-        Reply::refuse_all(replies.tasks.into_iter().map(|(_, reply)| reply).collect(), &refusal);
+        Reply::refuse_all(
+            replies.tasks.into_iter().map(|(_, reply)| reply).collect(),
+            &refusal,
+        );
         Reply::refuse_all(replies.commits, &refusal);
         Reply::refuse_all(replies.turns, &refusal);
         tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
-        self.hints.may_have_changed(batch.events.iter().map(|(task, _)| *task));
+        self.hints
+            .may_have_changed(batch.events.iter().map(|(task, _)| *task));
     }
 }
 

@@ -59,7 +59,10 @@ impl Groups {
     pub(super) async fn refresh(&self) -> StoreResult<()> {
         let now = self.state.now();
         let oldest = now.plus_ms(-MESSAGE_KEPT_MS);
-        let since = self.read_at.lock().map_or(oldest, |at| at.plus_ms(-LOOK_BACK_MS));
+        let since = self
+            .read_at
+            .lock()
+            .map_or(oldest, |at| at.plus_ms(-LOOK_BACK_MS));
         self.state
             .context
             .store
@@ -76,24 +79,42 @@ impl Groups {
     }
 
     /// Marks a group as in use and returns its lane.
-    pub(crate) async fn use_group(&self, app: AppId, channel: &str, group: &str) -> Result<Lane, Problem> {
+    pub(crate) async fn use_group(
+        &self,
+        app: AppId,
+        channel: &str,
+        group: &str,
+    ) -> Result<Lane, Problem> {
         let channel = channel_id(app, channel);
         let used_at = self.state.now();
         let lane = id_of(&[&channel, group.as_bytes()]);
-        let known =
-            self.hints.groups.read().get(&channel).map(|groups| (groups.get(&lane).copied(), groups.len()));
+        let known = self
+            .hints
+            .groups
+            .read()
+            .get(&channel)
+            .map(|groups| (groups.get(&lane).copied(), groups.len()));
         match known {
-            Some((Some(noted_at), _)) if used_at.ms_since(noted_at) < NOTE_EVERY_MS => return Ok(lane),
+            Some((Some(noted_at), _)) if used_at.ms_since(noted_at) < NOTE_EVERY_MS => {
+                return Ok(lane);
+            }
             Some((None, GROUPS_PER_CHANNEL_MAX..)) => return Err(Problem::TooManyGroups),
             _ => {}
         }
-        let group = WorkGroup { lane, channel, used_at };
-        self.state.context.store.use_group(app, group, GROUPS_PER_APP_MAX).await.map_err(
-            |error| match error {
+        let group = WorkGroup {
+            lane,
+            channel,
+            used_at,
+        };
+        self.state
+            .context
+            .store
+            .use_group(app, group, GROUPS_PER_APP_MAX)
+            .await
+            .map_err(|error| match error {
                 StoreError::LimitReached => Problem::TooManyGroups,
                 _ => Problem::BackendError,
-            },
-        )?;
+            })?;
         self.hints.group_used(group);
         Ok(lane)
     }
@@ -106,7 +127,9 @@ impl Groups {
         said: impl FnOnce() -> Json,
     ) -> Result<Vec<GroupMessage>, Problem> {
         let known = self.hints.groups.read();
-        let Some(groups) = known.get(&channel_id(app, channel)) else { return Ok(Vec::new()) };
+        let Some(groups) = known.get(&channel_id(app, channel)) else {
+            return Ok(Vec::new());
+        };
         let owner = *app.as_bytes();
         if self.quota.wants_count(owner) {
             let quota = self.quota.clone();
@@ -115,7 +138,9 @@ impl Groups {
         // An abandoned group must not fill the quota that the app's other groups share.
         let is_tight = self.quota.is_half_full(owner);
         let now = self.state.now();
-        let served = groups.iter().filter(|(_, used_at)| !is_tight || now.ms_since(**used_at) < LEFT_MS);
+        let served = groups
+            .iter()
+            .filter(|(_, used_at)| !is_tight || now.ms_since(**used_at) < LEFT_MS);
         let lanes: Vec<Lane> = served.map(|(lane, _)| *lane).collect();
         if !lanes.is_empty() && !self.quota.try_add(owner, lanes.len() as u64) {
             return Err(Problem::QueueFull);
@@ -124,7 +149,13 @@ impl Groups {
         let id = || TaskId::new(now, self.state.context.environment.id_entropy());
         Ok(lanes
             .iter()
-            .map(|lane| GroupMessage { id: id(), app, lane: *lane, said: said.clone(), now })
+            .map(|lane| GroupMessage {
+                id: id(),
+                app,
+                lane: *lane,
+                said: said.clone(),
+                now,
+            })
             .collect())
     }
 
@@ -135,7 +166,10 @@ impl Groups {
         copies: Vec<GroupMessage>,
         then: impl FnOnce(Result<(), Refusal>) + Send + 'static,
     ) {
-        let bytes = copies.iter().map(|copy| copy.said.as_bytes().len().max(1024)).sum();
+        let bytes = copies
+            .iter()
+            .map(|copy| copy.said.as_bytes().len().max(1024))
+            .sum();
         match self.shares.try_take(app, bytes) {
             Some(share) => self.state.send(Command::AddMessages(
                 copies.iter().map(GroupMessage::job).collect(),

@@ -48,9 +48,13 @@ pub struct Hints {
 
 impl Listener for Hints {
     fn hear(&self, _event: &str, payload: &Json) {
-        let Ok(message) = payload.parse::<Message>() else { return };
+        let Ok(message) = payload.parse::<Message>() else {
+            return;
+        };
         if !message.changed.is_empty() {
-            self.state.send(Command::Changed(message.changed.iter().map(|(task, _)| *task).collect()));
+            self.state.send(Command::Changed(
+                message.changed.iter().map(|(task, _)| *task).collect(),
+            ));
         }
         self.handle(message);
     }
@@ -69,7 +73,13 @@ impl Hints {
 
     pub(super) async fn subscribe(self: &Arc<Self>) {
         if !self.state.context.cluster.is_alone() {
-            let _once = self.subscription.set(self.state.context.pubsub.listen(TOPIC, 0, self.clone()).await);
+            let _once = self.subscription.set(
+                self.state
+                    .context
+                    .pubsub
+                    .listen(TOPIC, 0, self.clone())
+                    .await,
+            );
         }
     }
 
@@ -84,23 +94,39 @@ impl Hints {
             self.streams.changed(task, provider);
         }
         if !message.erased.is_empty() {
-            let _unheard =
-                self.state.context.erased.send(message.erased.iter().map(|task| *task.as_bytes()).collect());
+            let _unheard = self
+                .state
+                .context
+                .erased
+                .send(message.erased.iter().map(|task| *task.as_bytes()).collect());
         }
-        message.erased.into_iter().for_each(|task| self.streams.erased(task));
+        message
+            .erased
+            .into_iter()
+            .for_each(|task| self.streams.erased(task));
         if !message.agents.is_empty() {
             self.state.changed_agents.lock().extend(message.agents);
         }
-        message.groups.into_iter().for_each(|group| self.note_group(group));
+        message
+            .groups
+            .into_iter()
+            .for_each(|group| self.note_group(group));
     }
 
     pub(super) fn note_group(&self, group: WorkGroup) {
-        self.groups.write().entry(group.channel).or_default().insert(group.lane, group.used_at);
+        self.groups
+            .write()
+            .entry(group.channel)
+            .or_default()
+            .insert(group.lane, group.used_at);
     }
 
     fn send_to_other_nodes(&self, message: &Message) {
         if !self.state.context.cluster.is_alone() {
-            self.state.context.pubsub.publish_elsewhere(TOPIC, EVENT, &Json::of(message));
+            self.state
+                .context
+                .pubsub
+                .publish_elsewhere(TOPIC, EVENT, &Json::of(message));
         }
     }
 
@@ -113,7 +139,11 @@ impl Hints {
     pub(super) fn committed(&self, result: &BatchResult) {
         self.state.note_due(result.allowance_due_at);
         let mut changed = Vec::new();
-        for job in result.jobs.values().filter(|job| job.is_changed || job.has_moved) {
+        for job in result
+            .jobs
+            .values()
+            .filter(|job| job.is_changed || job.has_moved)
+        {
             if let Some(task) = job.task() {
                 self.streams.updated(task, job.last_seq);
             }
@@ -125,20 +155,32 @@ impl Hints {
         if changed.is_empty() && result.queued.is_empty() {
             return;
         }
-        let message =
-            Message { queued: result.queued.clone().into_iter().collect(), changed, ..Message::default() };
+        let message = Message {
+            queued: result.queued.clone().into_iter().collect(),
+            changed,
+            ..Message::default()
+        };
         self.send_to_other_nodes(&message);
-        self.handle(Message { changed: Vec::new(), ..message });
+        self.handle(Message {
+            changed: Vec::new(),
+            ..message
+        });
     }
 
     /// Announces a change to an agent's record or teams, which affects the work it may claim or keep.
     pub fn agent_changed(&self, agent: AgentId) {
-        self.broadcast(Message { agents: vec![agent], ..Message::default() });
+        self.broadcast(Message {
+            agents: vec![agent],
+            ..Message::default()
+        });
     }
 
     /// Announces new work at `position` of a lane.
     pub(crate) fn queued(&self, lane: Lane, position: i64) {
-        self.broadcast(Message { queued: vec![(lane, position)], ..Message::default() });
+        self.broadcast(Message {
+            queued: vec![(lane, position)],
+            ..Message::default()
+        });
     }
 
     /// Announces the tasks of trigger handlers, which were stored outside a batch.
@@ -160,18 +202,27 @@ impl Hints {
     /// Announces that these tasks may have changed, as after a transaction with an unknown outcome.
     pub(crate) fn may_have_changed(&self, tasks: impl IntoIterator<Item = TaskId>) {
         let changed = tasks.into_iter().map(|task| (task, None)).collect();
-        self.broadcast(Message { changed, ..Message::default() });
+        self.broadcast(Message {
+            changed,
+            ..Message::default()
+        });
     }
 
     /// Has all nodes forget the content of these tasks.
     pub(crate) fn erased(&self, erased: Vec<TaskId>) {
         if !erased.is_empty() {
-            self.broadcast(Message { erased, ..Message::default() });
+            self.broadcast(Message {
+                erased,
+                ..Message::default()
+            });
         }
     }
 
     pub(super) fn group_used(&self, group: WorkGroup) {
-        self.broadcast(Message { groups: vec![group], ..Message::default() });
+        self.broadcast(Message {
+            groups: vec![group],
+            ..Message::default()
+        });
     }
 
     /// Called when hints from other nodes may have been lost.

@@ -99,12 +99,23 @@ impl Queues {
     }
 
     fn notifier(&self, listener: Arc<dyn BatchListener>) -> Notifier {
-        Notifier { state: self.state.clone(), quota: self.quota.clone(), listener }
+        Notifier {
+            state: self.state.clone(),
+            quota: self.quota.clone(),
+            listener,
+        }
     }
 
-    pub(crate) fn separate_batches(&self, listener: Arc<dyn BatchListener>) -> Arc<SeparateBatches> {
+    pub(crate) fn separate_batches(
+        &self,
+        listener: Arc<dyn BatchListener>,
+    ) -> Arc<SeparateBatches> {
         let notifier = self.notifier(listener);
-        Arc::new(SeparateBatches { state: self.state.clone(), hints: self.hints.clone(), notifier })
+        Arc::new(SeparateBatches {
+            state: self.state.clone(),
+            hints: self.hints.clone(),
+            notifier,
+        })
     }
 
     /// Subscribes to other nodes' hints and loads the groups.

@@ -25,7 +25,10 @@ pub fn revoked(task: TaskId, attempt: u32, reason: Reason) -> Json {
 
 /// What a new task is counted as, if only its batch knows whether it was added.
 fn kind_of_addition(task: &Task) -> Option<&'static str> {
-    let is_retry = task.queue.as_ref().is_some_and(|record| record.retry_of.is_some());
+    let is_retry = task
+        .queue
+        .as_ref()
+        .is_some_and(|record| record.retry_of.is_some());
     if task.parent().is_some() {
         Some("child")
     } else if task.turn_of().is_some() {
@@ -60,9 +63,12 @@ impl Notifier {
 
     /// Whether a job was only claimed or ended. Other notifications must precede the batch's replies.
     pub fn can_wait(job: &Job) -> bool {
-        job.effects
-            .iter()
-            .all(|effect| matches!(effect, Effect::Claimed(_) | Effect::Ended(..) | Effect::Settle))
+        job.effects.iter().all(|effect| {
+            matches!(
+                effect,
+                Effect::Claimed(_) | Effect::Ended(..) | Effect::Settle
+            )
+        })
     }
 
     pub fn notify(&self, jobs: &[Arc<Job>]) {
@@ -81,7 +87,11 @@ impl Notifier {
                 state.count(kind);
                 self.listener.created(task);
             }
-            for (task, paid) in job.charges.iter().filter_map(|entry| job.task().zip(entry.paid())) {
+            for (task, paid) in job
+                .charges
+                .iter()
+                .filter_map(|entry| job.task().zip(entry.paid()))
+            {
                 self.listener.charged(task, paid);
             }
             for effect in &job.effects {
@@ -92,18 +102,24 @@ impl Notifier {
                     Effect::Parked(_) => state.count("parked"),
                     Effect::Woken => state.count("woken"),
                     Effect::Limited(_) => state.count("held"),
-                    Effect::Asked(questions, _) if questions.iter().all(|asked| asked.task_id.is_none()) => {
+                    Effect::Asked(questions, _)
+                        if questions.iter().all(|asked| asked.task_id.is_none()) =>
+                    {
                         state.count("asked")
                     }
-                    Effect::Answered { descendant: None, .. } => state.count("answered"),
-                    Effect::Steps(_, writes) => state
-                        .context
-                        .quotas
-                        .add(job.task().and_then(|task| task.client_owner), writes.bytes()),
+                    Effect::Answered {
+                        descendant: None, ..
+                    } => state.count("answered"),
+                    Effect::Steps(_, writes) => state.context.quotas.add(
+                        job.task().and_then(|task| task.client_owner),
+                        writes.bytes(),
+                    ),
                     Effect::DeadLetter => state.count("dead_letter"),
                     _ => {}
                 }
-                job.task().into_iter().for_each(|task| self.notify_effect(job, task, effect));
+                job.task()
+                    .into_iter()
+                    .for_each(|task| self.notify_effect(job, task, effect));
             }
         }
     }
@@ -114,7 +130,11 @@ impl Notifier {
             // A claim does not lock the parent. If this signal is lost, the parent only relays the child's output later.
             Effect::Claimed(_) if job.record().is_some_and(|record| record.wakes_parent) => {
                 if let Some(parent) = task.parent() {
-                    self.state.send(Command::Apply(parent, WorkEvent::Signal(Signal::Resume), Reply::NOBODY));
+                    self.state.send(Command::Apply(
+                        parent,
+                        WorkEvent::Signal(Signal::Resume),
+                        Reply::NOBODY,
+                    ));
                 }
             }
             // The end of a hiring publishes its provider's reputation at once.

@@ -47,7 +47,10 @@ pub fn pool_topic(agent: AgentId) -> String {
 /// The subtopic that marks an agent's sockets for a version of a capability; nothing is published on it.
 #[must_use]
 pub fn version_topic(agent: AgentId, capability: &str, version: u32) -> String {
-    part(&agent_topic(agent), &format!("version:{version}:{}", normalized(capability)))
+    part(
+        &agent_topic(agent),
+        &format!("version:{version}:{}", normalized(capability)),
+    )
 }
 
 /// Lanes in which work was queued since the last offers.
@@ -81,7 +84,13 @@ impl Offers {
     pub fn new(queues: &Arc<Queues>, online: &Arc<Online>) -> Self {
         let state = queues.state.clone();
         let rate = state.settings.offers_per_agent;
-        Self { queues: queues.clone(), online: online.clone(), state, rate, rates: Buckets::new(rate) }
+        Self {
+            queues: queues.clone(),
+            online: online.clone(),
+            state,
+            rate,
+            rates: Buckets::new(rate),
+        }
     }
 
     /// Makes offers until the future is dropped.
@@ -92,7 +101,8 @@ impl Offers {
         let mut after = Lane::default();
         let mut walk_at_ms = 0_u64;
         loop {
-            let until_walk = Duration::from_millis(walk_at_ms.saturating_sub(self.state.monotonic_ms()));
+            let until_walk =
+                Duration::from_millis(walk_at_ms.saturating_sub(self.state.monotonic_ms()));
             let _quiet = tokio::time::timeout(until_walk, hinted.wake.notified()).await;
             let mut lanes = std::mem::take(&mut *hinted.lanes.lock());
             tokio::time::sleep(Duration::from_millis(SLOTS_FIRST_MS)).await;
@@ -106,13 +116,21 @@ impl Offers {
                 continue;
             }
             if walks {
-                let found = self.state.context.store.lanes_after(after, LANES_AT_ONCE).await;
+                let found = self
+                    .state
+                    .context
+                    .store
+                    .lanes_after(after, LANES_AT_ONCE)
+                    .await;
                 let found = walking.note(found).unwrap_or_default();
                 after = found.get(LANES_AT_ONCE - 1).copied().unwrap_or_default();
                 lanes.extend(found);
             }
             for lane in lanes {
-                if offering.note(self.offer_front(lane, &mut offered, now_ms).await).is_none() {
+                if offering
+                    .note(self.offer_front(lane, &mut offered, now_ms).await)
+                    .is_none()
+                {
                     break;
                 }
             }
@@ -122,19 +140,32 @@ impl Offers {
         }
     }
 
-    async fn offer_front(&self, lane: Lane, offered: &mut Offered, now_ms: u64) -> Result<(), Refusal> {
+    async fn offer_front(
+        &self,
+        lane: Lane,
+        offered: &mut Offered,
+        now_ms: u64,
+    ) -> Result<(), Refusal> {
         let mut by_client = HashMap::new();
         let waited = self.state.now().plus_ms(-(SLOTS_FIRST_MS as i64) / 2);
         for task in self.state.context.store.front_of(lane, FRONT).await? {
-            let Some(record) = task.queue.as_ref().filter(|record| !record.terms.policy.is_named) else {
+            let Some(record) = task
+                .queue
+                .as_ref()
+                .filter(|record| !record.terms.policy.is_named)
+            else {
                 break;
             };
             let key = (task.id, record.attempt);
-            if record.available_at > waited || offered.get(&key).is_some_and(|(_, next_ms)| now_ms < *next_ms)
+            if record.available_at > waited
+                || offered
+                    .get(&key)
+                    .is_some_and(|(_, next_ms)| now_ms < *next_ms)
             {
                 continue;
             }
-            if let std::collections::hash_map::Entry::Vacant(unknown) = by_client.entry(task.client) {
+            if let std::collections::hash_map::Entry::Vacant(unknown) = by_client.entry(task.client)
+            {
                 let client = muster_protocol::agents::audience::Viewer {
                     agent: Some(task.client),
                     owner: task.client_owner,
@@ -142,20 +173,30 @@ impl Offers {
                 let mut workers = self.queues.stats.online_workers(&task, &client).await?;
                 workers.retain(|found| {
                     found.status == Availability::Online
-                        && self.state.context.pubsub.has_subscribers(&agent_topic(found.id))
-                        && !self.state.context.pubsub.has_subscribers(&pool_topic(found.id))
+                        && self
+                            .state
+                            .context
+                            .pubsub
+                            .has_subscribers(&agent_topic(found.id))
+                        && !self
+                            .state
+                            .context
+                            .pubsub
+                            .has_subscribers(&pool_topic(found.id))
                 });
                 unknown.insert(workers);
             }
-            let Some(workers) = by_client.get(&task.client).filter(|workers| !workers.is_empty()) else {
+            let Some(workers) = by_client
+                .get(&task.client)
+                .filter(|workers| !workers.is_empty())
+            else {
                 continue;
             };
             let (before, next_ms) = offered.entry(key).or_default();
             *next_ms = now_ms + AGAIN_MS;
-            let new = workers
-                .iter()
-                .map(|found| found.id)
-                .filter(|id| !before.contains(id) && self.rates.wait_ms(*id, self.rate, now_ms) == 0);
+            let new = workers.iter().map(|found| found.id).filter(|id| {
+                !before.contains(id) && self.rates.wait_ms(*id, self.rate, now_ms) == 0
+            });
             let new: Vec<AgentId> = new.take(READ_MAX).collect();
             before.extend(self.offer(&task, new, now_ms).await?);
         }
@@ -169,7 +210,12 @@ impl Offers {
         mut agents: Vec<AgentId>,
         now_ms: u64,
     ) -> Result<Vec<AgentId>, Refusal> {
-        let candidates = self.state.context.store.candidates(agents.clone(), self.state.now()).await?;
+        let candidates = self
+            .state
+            .context
+            .store
+            .candidates(agents.clone(), self.state.now())
+            .await?;
         let view = task.view();
         let offer = Json::of(&json!({
             "task_id": task.id, "capability": task.capability, "price": view.price, "priority": view.priority,
@@ -186,7 +232,11 @@ impl Offers {
             let is_offered = made < AGENTS_AT_ONCE && self.rates.take(*agent, now_ms).is_ok();
             if is_offered {
                 made += 1;
-                self.state.context.pubsub.publish(&agent_topic(*agent), event::TASK_OFFERED, offer.clone());
+                self.state.context.pubsub.publish(
+                    &agent_topic(*agent),
+                    event::TASK_OFFERED,
+                    offer.clone(),
+                );
             }
             is_offered
         });

@@ -23,15 +23,25 @@ pub(crate) struct Quota {
 
 impl Quota {
     pub(super) fn new(context: &Arc<Context>, open_max: u64) -> Self {
-        Self { context: context.clone(), open_max, owners: Mutex::default() }
+        Self {
+            context: context.clone(),
+            open_max,
+            owners: Mutex::default(),
+        }
     }
 
     pub(super) fn forget_old(&self, now_ms: u64) {
-        self.owners.lock().retain(|_, open| !open.is_expired(now_ms));
+        self.owners
+            .lock()
+            .retain(|_, open| !open.is_expired(now_ms));
     }
 
     /// Begins a count if the last one has expired or `is_needed` says so. If this returns true, the caller must recount.
-    fn begin_count_if(&self, owner: [u8; 16], is_needed: impl FnOnce(&Estimate, u64) -> bool) -> bool {
+    fn begin_count_if(
+        &self,
+        owner: [u8; 16],
+        is_needed: impl FnOnce(&Estimate, u64) -> bool,
+    ) -> bool {
         let now_ms = self.context.environment.monotonic_ms();
         let mut owners = self.owners.lock();
         let open = owners.entry(owner).or_default();
@@ -56,17 +66,25 @@ impl Quota {
 
     pub(super) async fn recount(&self, owner: [u8; 16]) -> Result<(), Refusal> {
         let counted = self.context.store.count_open(owner).await?;
-        self.owners.lock().entry(owner).or_default().finish_count(counted);
+        self.owners
+            .lock()
+            .entry(owner)
+            .or_default()
+            .finish_count(counted);
         Ok(())
     }
 
     pub(super) fn is_half_full(&self, owner: [u8; 16]) -> bool {
-        self.owners.lock().get(&owner).is_some_and(|open| open.total() > self.open_max / 2)
+        self.owners
+            .lock()
+            .get(&owner)
+            .is_some_and(|open| open.total() > self.open_max / 2)
     }
 
     /// How many tasks may be added by work that can wait. It leaves the last tenth of the limit to requests, which cannot.
     pub(crate) async fn spare_room(&self, owner: [u8; 16]) -> Result<u64, Refusal> {
-        let room_of = |open: &Estimate| (self.open_max - self.open_max / 10).saturating_sub(open.total());
+        let room_of =
+            |open: &Estimate| (self.open_max - self.open_max / 10).saturating_sub(open.total());
         let needs_count = self.begin_count_if(owner, |open, now_ms| match room_of(open) {
             0 => !open.is_paused(now_ms),
             room => room < ESTIMATED_ROOM_MIN,
@@ -98,7 +116,10 @@ impl Quota {
         if self.wants_count(owner) {
             self.recount(owner).await?;
         }
-        let limit = Limit { setting: "queue.open_per_owner_max", value: self.open_max };
+        let limit = Limit {
+            setting: "queue.open_per_owner_max",
+            value: self.open_max,
+        };
         let full = || {
             Refusal::saying(
                 ErrorCode::LimitReached,
@@ -108,6 +129,8 @@ impl Quota {
                 ),
             )
         };
-        self.try_add(owner, 1).then_some(()).ok_or_else(|| full().at(&limit))
+        self.try_add(owner, 1)
+            .then_some(())
+            .ok_or_else(|| full().at(&limit))
     }
 }

@@ -46,8 +46,12 @@ impl SeparateBatches {
         self.notifier.notify_conversations(&result);
         self.notifier.notify(&jobs);
         self.hints.committed(&result);
-        self.state
-            .send(Command::Changed(jobs.iter().filter(|job| job.is_changed).map(|job| job.id).collect()));
+        self.state.send(Command::Changed(
+            jobs.iter()
+                .filter(|job| job.is_changed)
+                .map(|job| job.id)
+                .collect(),
+        ));
         Ok(result)
     }
 }

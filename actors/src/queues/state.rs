@@ -67,8 +67,14 @@ impl QueueState {
     }
 
     pub fn serving(&self) -> Serving {
-        let since = self.uptime.lock().since(self.now(), self.context.environment.clock.elapsed_ms());
-        Serving { since, grace_ms: self.settings.grace_ms.into() }
+        let since = self
+            .uptime
+            .lock()
+            .since(self.now(), self.context.environment.clock.elapsed_ms());
+        Serving {
+            since,
+            grace_ms: self.settings.grace_ms.into(),
+        }
     }
 
     pub fn note_store(&self, has_answered: bool) {
@@ -87,7 +93,11 @@ impl QueueState {
     }
 
     pub fn count(&self, event: &'static str) {
-        self.context.metrics.work_events.get_or_create(&[("event", event)]).inc();
+        self.context
+            .metrics
+            .work_events
+            .get_or_create(&[("event", event)])
+            .inc();
     }
 }
 

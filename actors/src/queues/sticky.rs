@@ -29,6 +29,7 @@ impl fmt::Debug for StickyTopics {
 
 impl StickyWorkers for StickyTopics {
     fn is_connected(&self, worker: &LastWorker, capability: &str) -> bool {
-        self.0.has_subscribers(&sticky_topic(worker.agent, &worker.name, capability))
+        self.0
+            .has_subscribers(&sticky_topic(worker.agent, &worker.name, capability))
     }
 }

@@ -43,10 +43,17 @@ pub(crate) struct Submission {
 
 impl Submission {
     pub fn job(&self) -> Job {
-        let mut job = Job { inheritance: self.inheritance.clone(), ..Job::new_task(self.task.clone()) };
+        let mut job = Job {
+            inheritance: self.inheritance.clone(),
+            ..Job::new_task(self.task.clone())
+        };
         job.work.steering.clone_from(&self.steering);
         // Their sender's claims are no longer known, and the turn's own may be those of another token.
-        let limits = self.task.queue.as_ref().and_then(|record| record.steering_limits.clone());
+        let limits = self
+            .task
+            .queue
+            .as_ref()
+            .and_then(|record| record.steering_limits.clone());
         job.work.steered_by = (!self.steering.is_empty()).then(|| limits.unwrap_or_default());
         job
     }
@@ -54,7 +61,11 @@ impl Submission {
 
 impl From<Task> for Submission {
     fn from(task: Task) -> Self {
-        Self { task: Arc::new(task), inheritance: None, steering: Vec::new() }
+        Self {
+            task: Arc::new(task),
+            inheritance: None,
+            steering: Vec::new(),
+        }
     }
 }
 
@@ -71,7 +82,13 @@ impl Submissions {
         let (state, hints) = (batches.state.clone(), batches.hints.clone());
         // All owners together are bounded by the requests in flight.
         let shares = Shares::fixed(WAITING_PER_OWNER, usize::MAX);
-        Self { state, streams: streams.clone(), hints, batches: batches.clone(), shares }
+        Self {
+            state,
+            streams: streams.clone(),
+            hints,
+            batches: batches.clone(),
+            shares,
+        }
     }
 
     fn job_of(&self, submission: &Submission) -> Box<Job> {
@@ -90,12 +107,20 @@ impl Submissions {
         notify: impl Fn() + Clone + Send + 'static,
     ) -> StoreResult<()> {
         let (task, job) = (&submission.task, self.job_of(submission));
-        let give_up_ms = self.state.monotonic_ms() + self.state.context.limits.store_call_timeout_ms;
+        let give_up_ms =
+            self.state.monotonic_ms() + self.state.context.limits.store_call_timeout_ms;
         let stored = if may_join_batch(&job) {
-            match self.store_in_batch(job, position::owner_of(task), notify.clone()).await {
+            match self
+                .store_in_batch(job, position::owner_of(task), notify.clone())
+                .await
+            {
                 Some(stored) => stored,
-                None if self.state.monotonic_ms() < give_up_ms => self.store_again(task, notify).await,
-                None => Err(StoreError::Unavailable("cannot write the task queues to the store".into())),
+                None if self.state.monotonic_ms() < give_up_ms => {
+                    self.store_again(task, notify).await
+                }
+                None => Err(StoreError::Unavailable(
+                    "cannot write the task queues to the store".into(),
+                )),
             }
         } else {
             self.store_alone(job, notify).await
@@ -116,13 +141,23 @@ impl Submissions {
         let mut pending = Vec::new();
         for child in children {
             let (job, task) = (self.job_of(child), &child.task);
-            let delay_ms =
-                task.queue.as_ref().map_or(0, |record| record.available_at.ms_since(task.created_at));
-            let event = Event::AddChild { child: task.id, by: task.client, delay_ms };
+            let delay_ms = task
+                .queue
+                .as_ref()
+                .map_or(0, |record| record.available_at.ms_since(task.created_at));
+            let event = Event::AddChild {
+                child: task.id,
+                by: task.client,
+                delay_ms,
+            };
             if may_join_batch(&job) {
-                let share = self.shares.take(AgentId::from_bytes(position::owner_of(task)), 1).await;
+                let share = self
+                    .shares
+                    .take(AgentId::from_bytes(position::owner_of(task)), 1)
+                    .await;
                 let (reply, answer) = Reply::channel();
-                self.state.send(Command::AddChild(job, parent, event, reply.holding(share)));
+                self.state
+                    .send(Command::AddChild(job, parent, event, reply.holding(share)));
                 pending.push(Ok(answer));
             } else {
                 pending.push(Err(self.add_child_alone(parent, event, job, None).await));
@@ -140,9 +175,15 @@ impl Submissions {
     }
 
     /// Adds the retry of a child to that child's parent, which may have ended. A known key is refused.
-    pub async fn submit_retried_child(&self, parent: TaskId, retry: &Submission) -> Result<(), Refusal> {
+    pub async fn submit_retried_child(
+        &self,
+        parent: TaskId,
+        retry: &Submission,
+    ) -> Result<(), Refusal> {
         let id = retry.task.id;
-        let added = self.add_child_alone(parent, Event::AddRetriedChild(id), self.job_of(retry), None).await;
+        let added = self
+            .add_child_alone(parent, Event::AddRetriedChild(id), self.job_of(retry), None)
+            .await;
         added.inspect_err(|_| self.streams.changed(id, None))
     }
 
@@ -153,8 +194,16 @@ impl Submissions {
         origin: ChildOrigin,
     ) -> Result<(), Refusal> {
         let (id, parent) = (child.id, child.parent().ok_or(ErrorCode::Internal)?);
-        let event = Event::AddChild { child: id, by: child.client, delay_ms: 0 };
-        let job = self.job_of(&Submission { task: child, inheritance: None, steering: Vec::new() });
+        let event = Event::AddChild {
+            child: id,
+            by: child.client,
+            delay_ms: 0,
+        };
+        let job = self.job_of(&Submission {
+            task: child,
+            inheritance: None,
+            steering: Vec::new(),
+        });
         self.add_child_alone(parent, event, job, Some(origin))
             .await
             .inspect_err(|_| self.streams.changed(id, None))
@@ -167,8 +216,17 @@ impl Submissions {
         job: Box<Job>,
         origin: Option<ChildOrigin>,
     ) -> Result<(), Refusal> {
-        let batch = Batch { events: vec![(parent, event)], new_jobs: vec![*job], ..Batch::default() };
-        Box::pin(self.batches.apply_with_origin(batch, origin)).await?.answers.pop().transpose().map(drop)
+        let batch = Batch {
+            events: vec![(parent, event)],
+            new_jobs: vec![*job],
+            ..Batch::default()
+        };
+        Box::pin(self.batches.apply_with_origin(batch, origin))
+            .await?
+            .answers
+            .pop()
+            .transpose()
+            .map(drop)
     }
 
     /// Adds a turn to its conversation.
@@ -176,16 +234,29 @@ impl Submissions {
         let task = turn.job.as_created.clone().ok_or(ErrorCode::Internal)?;
         self.streams.prepare(&mut turn.job);
         let added = if turn.poster.is_none() && may_join_batch(&turn.job) {
-            let share = self.shares.take(AgentId::from_bytes(position::owner_of(&task)), 1).await;
+            let share = self
+                .shares
+                .take(AgentId::from_bytes(position::owner_of(&task)), 1)
+                .await;
             let (reply, added) = Reply::channel();
-            self.state.send(Command::AddTurn(Box::new(turn), reply.holding(share)));
+            self.state
+                .send(Command::AddTurn(Box::new(turn), reply.holding(share)));
             added.await
         } else {
-            let events = turn.poster.map(|poster| (poster, Event::Tick)).into_iter().collect();
-            let result =
-                Box::pin(self.batches.apply(Batch { events, new_turns: vec![turn], ..Batch::default() }))
-                    .await;
-            result.map_err(Refusal::from).and_then(|result| added_turn(&result, 0, task.id))
+            let events = turn
+                .poster
+                .map(|poster| (poster, Event::Tick))
+                .into_iter()
+                .collect();
+            let result = Box::pin(self.batches.apply(Batch {
+                events,
+                new_turns: vec![turn],
+                ..Batch::default()
+            }))
+            .await;
+            result
+                .map_err(Refusal::from)
+                .and_then(|result| added_turn(&result, 0, task.id))
         };
         if !matches!(added, Ok((Placed::Added { .. }, _))) {
             self.streams.changed(task.id, None);
@@ -196,7 +267,10 @@ impl Submissions {
     /// Stores a task whose batch has failed, perhaps for another task's sake, and perhaps only after its commit.
     async fn store_again(&self, task: &Arc<Task>, notify: impl Fn() + Clone) -> StoreResult<()> {
         self.streams.changed(task.id, None);
-        match self.store_alone(Box::new(Job::new_task(task.clone())), notify.clone()).await {
+        match self
+            .store_alone(Box::new(Job::new_task(task.clone())), notify.clone())
+            .await
+        {
             Err(StoreError::AlreadyExists) => {
                 match self.state.context.store.task_without_input(task.id).await {
                     // It was the key that exists.

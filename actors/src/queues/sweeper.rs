@@ -67,10 +67,16 @@ impl Sweeper {
                 }
                 let is_polling = self.is_among_first()
                     || needed_at_ms.is_some_and(|at_ms| now_ms < at_ms + KEEP_POLLING_MS);
-                let pause = if is_polling { failures.note(self.sweep().await) } else { None };
+                let pause = if is_polling {
+                    failures.note(self.sweep().await)
+                } else {
+                    None
+                };
                 // Awaited last: by then it has usually passed, and wakes nobody.
                 let gathered = tokio::time::sleep(GATHER);
-                if tokio::time::timeout(pause.unwrap_or(SECOND), self.state.due_soon.notified()).await.is_ok()
+                if tokio::time::timeout(pause.unwrap_or(SECOND), self.state.due_soon.notified())
+                    .await
+                    .is_ok()
                 {
                     needed_at_ms = Some(self.state.monotonic_ms());
                 }
@@ -89,7 +95,11 @@ impl Sweeper {
     pub async fn check_claims(&self) -> StoreResult<()> {
         // A node with workers does not rely on the first one, which may be the one that has died.
         let is_concerned = self.online.is_first_of_nodes() || self.has_workers();
-        let orphans = if is_concerned { self.free_orphans().await } else { Ok(()) };
+        let orphans = if is_concerned {
+            self.free_orphans().await
+        } else {
+            Ok(())
+        };
         self.handle_changed_agents().await.and(orphans)
     }
 
@@ -98,8 +108,16 @@ impl Sweeper {
         let queues = &self.queues;
         queues.stats.forget_old(self.state.monotonic_ms());
         queues.quota.forget_old(self.state.monotonic_ms());
-        self.state.context.upgrades.allows(Feature::CreatedStreams).await?;
-        self.state.context.upgrades.allows(Feature::Cleanups).await?;
+        self.state
+            .context
+            .upgrades
+            .allows(Feature::CreatedStreams)
+            .await?;
+        self.state
+            .context
+            .upgrades
+            .allows(Feature::Cleanups)
+            .await?;
         queues.groups.refresh().await
     }
 
@@ -107,7 +125,8 @@ impl Sweeper {
     fn is_among_first(&self) -> bool {
         let cluster = &self.state.context.cluster;
         let members = cluster.members().borrow().clone();
-        let is_ahead = |member: &&Member| !member.suspect && !member.draining && member.key < *cluster.me();
+        let is_ahead =
+            |member: &&Member| !member.suspect && !member.draining && member.key < *cluster.me();
         members.nodes.iter().filter(is_ahead).count() < POLLING_NODES
     }
 
@@ -121,20 +140,33 @@ impl Sweeper {
         // The jobs that a lock keeps stay the oldest, and would hide all others.
         let mut locked = HashSet::new();
         loop {
-            let found = self.state.context.store.work_due(horizon, locked.len() + BATCH_MAX).await;
+            let found = self
+                .state
+                .context
+                .store
+                .work_due(horizon, locked.len() + BATCH_MAX)
+                .await;
             self.state.note_store(found.is_ok());
-            let DueWork { mut jobs, allowance_at } = found?;
+            let DueWork {
+                mut jobs,
+                allowance_at,
+            } = found?;
             jobs.retain(|(task, _)| !locked.contains(task));
             let (due, later) = jobs.split_at(jobs.partition_point(|(_, at)| *at <= now));
-            let answers =
-                self.queues.calls.apply_all(due.iter().map(|(task, _)| (*task, Event::Tick)).collect()).await;
+            let answers = self
+                .queues
+                .calls
+                .apply_all(due.iter().map(|(task, _)| (*task, Event::Tick)).collect())
+                .await;
             if due.len() < BATCH_MAX {
                 return Ok((later.first().map_or(horizon, |(_, at)| *at), allowance_at));
             }
             let locked_before = locked.len();
             for ((task, _), answer) in due.iter().zip(answers) {
                 locked.extend(
-                    answer.is_err_and(|refusal| refusal.code == ErrorCode::StoreUnavailable).then_some(*task),
+                    answer
+                        .is_err_and(|refusal| refusal.code == ErrorCode::StoreUnavailable)
+                        .then_some(*task),
                 );
             }
             if locked.len() == locked_before || locked.len() >= LOCKED_PAGES_MAX * BATCH_MAX {
@@ -155,7 +187,11 @@ impl Sweeper {
             }
         }
         let next = allowance_at.map_or(next, |at| at.min(next));
-        Ok(Duration::from_millis(next.ms_since(self.state.now()).clamp(0, SWEEP_MS).unsigned_abs()))
+        Ok(Duration::from_millis(
+            next.ms_since(self.state.now())
+                .clamp(0, SWEEP_MS)
+                .unsigned_abs(),
+        ))
     }
 
     async fn free_orphans(&self) -> StoreResult<()> {
@@ -168,12 +204,32 @@ impl Sweeper {
         let me = self.state.workers.lock().holder;
         let silent_since = self.state.now().plus_ms(-DEAD_MS);
         // After an outage of the store, every node's heartbeat is old.
-        let before =
-            if self.state.serving().since <= silent_since { silent_since } else { Timestamp::default() };
-        let orphans = self.state.context.store.orphans(me, before, name, 20 * BATCH_MAX).await?;
+        let before = if self.state.serving().since <= silent_since {
+            silent_since
+        } else {
+            Timestamp::default()
+        };
+        let orphans = self
+            .state
+            .context
+            .store
+            .orphans(me, before, name, 20 * BATCH_MAX)
+            .await?;
         let until = self.state.grace_until();
-        let lost = |Orphan { task, holder, load }| (task, Event::HolderLost { holder, until, load });
-        self.queues.calls.apply_all(orphans.into_iter().map(lost).collect()).await;
+        let lost = |Orphan { task, holder, load }| {
+            (
+                task,
+                Event::HolderLost {
+                    holder,
+                    until,
+                    load,
+                },
+            )
+        };
+        self.queues
+            .calls
+            .apply_all(orphans.into_iter().map(lost).collect())
+            .await;
         Ok(())
     }
 
@@ -190,7 +246,8 @@ impl Sweeper {
                     .store
                     .lowest_positions(lanes, nth.is_multiple_of(THOROUGH_EVERY))
                     .await;
-                self.state.send(Command::Polled(failures.note(found).unwrap_or_default()));
+                self.state
+                    .send(Command::Polled(failures.note(found).unwrap_or_default()));
             }
             let took = Duration::from_millis(self.state.monotonic_ms() - began_ms);
             tokio::time::sleep((20 * took).clamp(SECOND, 10 * SECOND)).await;
@@ -204,9 +261,18 @@ impl Sweeper {
             checked.inspect_err(|_| self.state.changed_agents.lock().extend(changed))?;
         }
         let rated = std::mem::take(&mut *self.state.rated_agents.lock());
-        let rated: Vec<AgentId> = rated.into_iter().filter(|agent| self.online.contains(*agent)).collect();
+        let rated: Vec<AgentId> = rated
+            .into_iter()
+            .filter(|agent| self.online.contains(*agent))
+            .collect();
         if !rated.is_empty() {
-            for candidate in self.state.context.store.candidates(rated, self.state.now()).await?.into_values()
+            for candidate in self
+                .state
+                .context
+                .store
+                .candidates(rated, self.state.now())
+                .await?
+                .into_values()
             {
                 self.notices.reputation_changed(&Arc::new(candidate.agent));
             }
@@ -220,12 +286,22 @@ impl Sweeper {
         let mut concerned = self.state.workers.lock().agents();
         concerned.extend(claims.iter().map(|(_, agent, _)| *agent));
         agents.retain(|agent| concerned.contains(agent));
-        let candidates = self.state.context.store.candidates(agents, self.state.now()).await?;
+        let candidates = self
+            .state
+            .context
+            .store
+            .candidates(agents, self.state.now())
+            .await?;
         let unfit = claims.into_iter().filter(|(_, agent, capability)| {
-            candidates.get(agent).is_some_and(|known| !known.may_keep(capability))
+            candidates
+                .get(agent)
+                .is_some_and(|known| !known.may_keep(capability))
         });
-        let events = unfit.map(|(task, agent, _)| (task, Event::Disqualify(agent))).collect();
-        self.state.send(Command::Refresh(candidates.into_values().collect()));
+        let events = unfit
+            .map(|(task, agent, _)| (task, Event::Disqualify(agent)))
+            .collect();
+        self.state
+            .send(Command::Refresh(candidates.into_values().collect()));
         self.queues.calls.apply_all(events).await;
         Ok(())
     }

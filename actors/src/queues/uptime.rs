@@ -21,8 +21,14 @@ pub(super) struct Uptime {
 impl Uptime {
     /// When the last break ended: `now`, if it has not.
     pub fn since(&self, now: Timestamp, elapsed_ms: u64) -> Timestamp {
-        let is_unbroken = self.answered_at_ms.is_some_and(|at_ms| at_ms.abs_diff(elapsed_ms) <= BREAK_MS);
-        if is_unbroken && !self.is_draining { self.since.min(now) } else { now }
+        let is_unbroken = self
+            .answered_at_ms
+            .is_some_and(|at_ms| at_ms.abs_diff(elapsed_ms) <= BREAK_MS);
+        if is_unbroken && !self.is_draining {
+            self.since.min(now)
+        } else {
+            now
+        }
     }
 
     pub fn store_answered(&mut self, now: Timestamp, elapsed_ms: u64) {
@@ -54,7 +60,11 @@ mod tests {
         };
         assert_eq!([1_000, 2_000, 5_000].map(&mut answer), [at(1_000); 3]);
         assert_eq!([9_000, 10_000].map(&mut answer), [at(9_000); 2]);
-        assert_eq!(uptime.since(at(70_000), 10_500), at(9_000), "a drill is no break");
+        assert_eq!(
+            uptime.since(at(70_000), 10_500),
+            at(9_000),
+            "a drill is no break"
+        );
         uptime.store_failed();
         uptime.store_answered(at(11_000), 11_000);
         assert_eq!(uptime.since(at(12_000), 12_000), at(11_000));

@@ -43,7 +43,13 @@ pub(super) struct Registration {
 
 impl Registration {
     pub fn new(agent: AgentId, is_socket: bool, sender: mpsc::Sender<WorkerEvent>) -> Box<Self> {
-        Box::new(Self { agent, is_socket, sender, demand: Demand::default(), held: HashSet::new() })
+        Box::new(Self {
+            agent,
+            is_socket,
+            sender,
+            demand: Demand::default(),
+            held: HashSet::new(),
+        })
     }
 }
 
@@ -96,7 +102,10 @@ pub(super) struct WorkerTable {
 
 impl WorkerTable {
     pub fn new(holder: u64) -> Self {
-        Self { holder, ..Self::default() }
+        Self {
+            holder,
+            ..Self::default()
+        }
     }
 
     fn push_event(&mut self, task: TaskId, event: Event) {
@@ -108,41 +117,72 @@ impl WorkerTable {
     }
 
     pub fn ready(&mut self, worker: u64, demand: Demand) {
-        let Some(registration) = self.workers.get_mut(&worker) else { return };
-        self.planner.register(worker, demand.lanes.iter().copied().chain(demand.own_lane).collect());
+        let Some(registration) = self.workers.get_mut(&worker) else {
+            return;
+        };
+        self.planner.register(
+            worker,
+            demand
+                .lanes
+                .iter()
+                .copied()
+                .chain(demand.own_lane)
+                .collect(),
+        );
         registration.demand = demand;
         self.count_free(worker);
     }
 
     pub fn refresh(&mut self, candidates: &[Candidate]) {
-        let candidates: HashMap<_, _> =
-            candidates.iter().map(|candidate| (candidate.agent.id, candidate)).collect();
-        let changed = self.workers.iter_mut().filter_map(|(worker, registration)| {
-            let candidate = candidates.get(&registration.agent)?;
-            let lanes = candidate.lanes(&registration.demand.filter);
-            let capabilities = candidate.capabilities(&registration.demand.filter).cloned().collect();
-            (lanes != registration.demand.lanes).then(|| {
-                (*worker, Demand { lanes, capabilities, ..std::mem::take(&mut registration.demand) })
-            })
-        });
+        let candidates: HashMap<_, _> = candidates
+            .iter()
+            .map(|candidate| (candidate.agent.id, candidate))
+            .collect();
+        let changed = self
+            .workers
+            .iter_mut()
+            .filter_map(|(worker, registration)| {
+                let candidate = candidates.get(&registration.agent)?;
+                let lanes = candidate.lanes(&registration.demand.filter);
+                let capabilities = candidate
+                    .capabilities(&registration.demand.filter)
+                    .cloned()
+                    .collect();
+                (lanes != registration.demand.lanes).then(|| {
+                    (
+                        *worker,
+                        Demand {
+                            lanes,
+                            capabilities,
+                            ..std::mem::take(&mut registration.demand)
+                        },
+                    )
+                })
+            });
         for (worker, demand) in changed.collect::<Vec<_>>() {
             self.ready(worker, demand);
         }
     }
 
     pub fn agents(&self) -> HashSet<AgentId> {
-        self.workers.values().map(|registration| registration.agent).collect()
+        self.workers
+            .values()
+            .map(|registration| registration.agent)
+            .collect()
     }
 
     /// The capabilities and free slots of each worker that these agents have, unless it takes no work.
     pub fn capacities(&self, is_wanted: impl Fn(AgentId) -> bool) -> Vec<Capacity> {
-        let wanted = self
-            .workers
-            .iter()
-            .filter(|(_, registration)| registration.demand.slots > 0 && is_wanted(registration.agent));
+        let wanted = self.workers.iter().filter(|(_, registration)| {
+            registration.demand.slots > 0 && is_wanted(registration.agent)
+        });
         wanted
             .map(|(worker, registration)| {
-                let Demand { capabilities, filter, .. } = &registration.demand;
+                let Demand {
+                    capabilities,
+                    filter,
+                    ..
+                } = &registration.demand;
                 Capacity {
                     capabilities: capabilities.clone(),
                     filter: filter.clone(),
@@ -153,17 +193,40 @@ impl WorkerTable {
     }
 
     pub fn claims_of(&self, worker: u64) -> Vec<(TaskId, u32)> {
-        let tasks = self.workers.get(&worker).into_iter().flat_map(|registration| &registration.held);
-        tasks.filter_map(|task| Some((*task, self.held.get(task)?.attempt))).collect()
+        let tasks = self
+            .workers
+            .get(&worker)
+            .into_iter()
+            .flat_map(|registration| &registration.held);
+        tasks
+            .filter_map(|task| Some((*task, self.held.get(task)?.attempt)))
+            .collect()
     }
 
     /// Unregisters a worker. It may reconnect and resume its claims before `until`.
     pub fn unregister(&mut self, worker: u64, until: Timestamp) {
         self.planner.unregister(worker);
-        for task in self.workers.remove(&worker).into_iter().flat_map(|registration| registration.held) {
+        for task in self
+            .workers
+            .remove(&worker)
+            .into_iter()
+            .flat_map(|registration| registration.held)
+        {
             if let Some(held) = self.forget(task) {
-                let HeldClaim { heard_at, peak: load, .. } = held;
-                self.push_event(task, Event::SocketLost { socket: worker, heard_at, until, load });
+                let HeldClaim {
+                    heard_at,
+                    peak: load,
+                    ..
+                } = held;
+                self.push_event(
+                    task,
+                    Event::SocketLost {
+                        socket: worker,
+                        heard_at,
+                        until,
+                        load,
+                    },
+                );
             }
         }
     }
@@ -178,36 +241,61 @@ impl WorkerTable {
     }
 
     pub fn note_refusal(&mut self, worker: u64, why: &str) {
-        let Some(agent) = self.workers.get(&worker).map(|registration| registration.agent) else { return };
+        let Some(agent) = self
+            .workers
+            .get(&worker)
+            .map(|registration| registration.agent)
+        else {
+            return;
+        };
         for (task, _) in self.claims_of(worker) {
             self.push_event(task, Event::Refused(agent, why.to_owned()));
         }
     }
 
     fn load(&self, registration: &Registration) -> Load {
-        let held = registration.held.iter().filter_map(|task| self.held.get(task));
-        Load::of(held.filter(|held| !held.is_ending).map(|held| held.suspect_limit))
+        let held = registration
+            .held
+            .iter()
+            .filter_map(|task| self.held.get(task));
+        Load::of(
+            held.filter(|held| !held.is_ending)
+                .map(|held| held.suspect_limit),
+        )
     }
 
     fn note_peak(&mut self, worker: u64) {
-        let Some(registration) = self.workers.get(&worker) else { return };
+        let Some(registration) = self.workers.get(&worker) else {
+            return;
+        };
         let load = self.load(registration);
         for task in &registration.held {
-            self.held.entry(*task).and_modify(|held| held.peak = held.peak.peak(load));
+            self.held
+                .entry(*task)
+                .and_modify(|held| held.peak = held.peak.peak(load));
         }
     }
 
     fn count_free(&mut self, worker: u64) {
-        let Some(registration) = self.workers.get(&worker) else { return };
+        let Some(registration) = self.workers.get(&worker) else {
+            return;
+        };
         let busy = self.load(registration).claims as usize;
-        self.planner.set_free(worker, registration.demand.slots.saturating_sub(busy));
+        self.planner
+            .set_free(worker, registration.demand.slots.saturating_sub(busy));
     }
 
     fn forget(&mut self, task: TaskId) -> Option<HeldClaim> {
         let held = self.held.remove(&task)?;
-        self.workers.entry(held.worker).and_modify(|registration| _ = registration.held.remove(&task));
-        let left = self.held_by_agent.remove(&held.agent).filter(|count| *count > 1);
-        self.held_by_agent.extend(left.map(|count| (held.agent, count - 1)));
+        self.workers
+            .entry(held.worker)
+            .and_modify(|registration| _ = registration.held.remove(&task));
+        let left = self
+            .held_by_agent
+            .remove(&held.agent)
+            .filter(|count| *count > 1);
+        self.held_by_agent
+            .extend(left.map(|count| (held.agent, count - 1)));
         self.count_free(held.worker);
         if held.suspect_limit.is_some() {
             self.planner.rescan(held.worker);
@@ -220,23 +308,40 @@ impl WorkerTable {
         if let Some(held) = self.held.get(&task) {
             self.push_event(
                 task,
-                Event::Confirm(Socket { holder: self.holder, id: held.worker }, held.heard_at),
+                Event::Confirm(
+                    Socket {
+                        holder: self.holder,
+                        id: held.worker,
+                    },
+                    held.heard_at,
+                ),
             );
         }
     }
 
     pub fn confirm_all(&mut self) {
-        self.events.retain(|(_, event, _)| !matches!(event, Event::Confirm(..)));
+        self.events
+            .retain(|(_, event, _)| !matches!(event, Event::Confirm(..)));
         self.renewals.clear();
-        self.held.keys().copied().collect::<Vec<_>>().into_iter().for_each(|task| self.confirm(task));
+        self.held
+            .keys()
+            .copied()
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|task| self.confirm(task));
     }
 
     pub fn confirm_silent(&mut self, now: Timestamp, serving_since: Timestamp) {
         let is_silent = |held: &HeldClaim| {
-            held.quiet_ms.is_some_and(|ms| held.heard_at.max(serving_since).plus_ms(ms) <= now)
+            held.quiet_ms
+                .is_some_and(|ms| held.heard_at.max(serving_since).plus_ms(ms) <= now)
         };
-        let silent: Vec<TaskId> =
-            self.held.iter().filter(|(_, held)| is_silent(held)).map(|(task, _)| *task).collect();
+        let silent: Vec<TaskId> = self
+            .held
+            .iter()
+            .filter(|(_, held)| is_silent(held))
+            .map(|(task, _)| *task)
+            .collect();
         silent.into_iter().for_each(|task| self.confirm(task));
     }
 
@@ -245,7 +350,9 @@ impl WorkerTable {
     pub fn replace_holder(&mut self, holder: u64) {
         self.holder = holder;
         self.heartbeat_at = None;
-        self.held.values_mut().for_each(|held| held.is_ending = false);
+        self.held
+            .values_mut()
+            .for_each(|held| held.is_ending = false);
         self.workers
             .keys()
             .copied()
@@ -257,12 +364,25 @@ impl WorkerTable {
 
     /// Adds an event to a batch. The slot of a claim that it ends is filled in the same transaction.
     pub fn add_event(&mut self, batch: &mut Batch, task: TaskId, mut event: Event) {
-        if let Event::Claim(Worker { socket: Some(socket), .. }, _)
-        | Event::Call(Worker { socket: Some(socket), .. }, ..) = &mut event
+        if let Event::Claim(
+            Worker {
+                socket: Some(socket),
+                ..
+            },
+            _,
+        )
+        | Event::Call(
+            Worker {
+                socket: Some(socket),
+                ..
+            },
+            ..,
+        ) = &mut event
         {
             socket.holder = self.holder;
         }
-        if let (Event::Call(worker, attempt, act), Some(held)) = (&mut event, self.held.get_mut(&task))
+        if let (Event::Call(worker, attempt, act), Some(held)) =
+            (&mut event, self.held.get_mut(&task))
             && act.ends_claim()
             && worker.socket.is_some_and(|socket| socket.id == held.worker)
             && attempt.is_none_or(|attempt| attempt == held.attempt)
@@ -285,13 +405,25 @@ impl WorkerTable {
             *new_tasks.entry(job.lane).or_default() += 1;
         }
         for (lane, count) in new_tasks {
-            batch.idle.insert(lane, self.planner.idle_workers(lane, count));
+            batch
+                .idle
+                .insert(lane, self.planner.idle_workers(lane, count));
             batch.floors.insert(lane, self.planner.floor(lane));
         }
-        for id in batch.scans.iter().flat_map(|scan| &scan.workers).chain(batch.idle.values().flatten()) {
-            let Some(registration) = self.workers.get(id) else { continue };
+        for id in batch
+            .scans
+            .iter()
+            .flat_map(|scan| &scan.workers)
+            .chain(batch.idle.values().flatten())
+        {
+            let Some(registration) = self.workers.get(id) else {
+                continue;
+            };
             let agent = registration.agent;
-            let socket = registration.is_socket.then_some(Socket { holder: self.holder, id: *id });
+            let socket = registration.is_socket.then_some(Socket {
+                holder: self.holder,
+                id: *id,
+            });
             let worker = FreeWorker {
                 worker: Worker { agent, socket },
                 lease_ms: registration.demand.lease_ms,
@@ -300,9 +432,15 @@ impl WorkerTable {
                 load: self.load(registration),
             };
             batch.workers.insert(*id, worker);
-            batch.claims.insert(agent, self.held_by_agent.get(&agent).copied().unwrap_or(0));
+            batch
+                .claims
+                .insert(agent, self.held_by_agent.get(&agent).copied().unwrap_or(0));
         }
-        for free in batch.workers.values().filter(|free| free.worker.socket.is_none()) {
+        for free in batch
+            .workers
+            .values()
+            .filter(|free| free.worker.socket.is_none())
+        {
             batch.claims.remove(&free.worker.agent);
         }
     }
@@ -322,15 +460,19 @@ impl WorkerTable {
             }
         }
         // A descendant's questions stop the inactivity timer of a task that no event names, and answers start it again.
-        for job in
-            result.jobs.values().filter(|job| job.record().is_some_and(|record| record.links.has_children))
+        for job in result
+            .jobs
+            .values()
+            .filter(|job| job.record().is_some_and(|record| record.links.has_children))
         {
             if self.held.contains_key(&job.id) {
                 events.extend(self.reconcile(job, grace_until));
             }
         }
         for (worker, task) in &result.assigned {
-            let Some(job) = result.jobs.get(task) else { continue };
+            let Some(job) = result.jobs.get(task) else {
+                continue;
+            };
             events.extend(self.reconcile(job, grace_until));
             events.push((*worker, WorkerEvent::Assigned(job.clone())));
         }
@@ -340,7 +482,11 @@ impl WorkerTable {
     /// Ends the requests that have their claims, and records what the scans found.
     pub fn finish_batch(&mut self, batch: &Batch, result: &BatchResult, grace_until: Timestamp) {
         for (id, _) in &result.assigned {
-            if batch.workers.get(id).is_some_and(|free| free.worker.socket.is_none()) {
+            if batch
+                .workers
+                .get(id)
+                .is_some_and(|free| free.worker.socket.is_none())
+            {
                 self.unregister(*id, grace_until);
             }
         }
@@ -379,7 +525,9 @@ impl WorkerTable {
         }
         let before = self.forget(job.id);
         if let (Some(claim), Some(worker), true) = (claim, socket, is_here) {
-            let Claim { agent, heard_at, .. } = claim;
+            let Claim {
+                agent, heard_at, ..
+            } = claim;
             if let Some(registration) = self.workers.get_mut(&worker) {
                 registration.held.insert(job.id);
                 let held = HeldClaim {
@@ -401,18 +549,30 @@ impl WorkerTable {
                 let load = Load::default();
                 self.push_event(
                     job.id,
-                    Event::SocketLost { socket: worker, heard_at, until: grace_until, load },
+                    Event::SocketLost {
+                        socket: worker,
+                        heard_at,
+                        until: grace_until,
+                        load,
+                    },
                 );
             }
         }
         let before = before.filter(|before| !before.is_ending)?;
-        Some((before.worker, WorkerEvent::Revoked(job.id, before.attempt, job.why_revoked(before.attempt)?)))
+        Some((
+            before.worker,
+            WorkerEvent::Revoked(job.id, before.attempt, job.why_revoked(before.attempt)?),
+        ))
     }
 
     /// Sends a worker an event. If its channel is full or closed, zeroes its slots and releases the new claim.
     pub fn notify(&mut self, worker: u64, event: WorkerEvent) {
-        let Some(registration) = self.workers.get_mut(&worker) else { return };
-        let Err(refused) = registration.sender.try_send(event) else { return };
+        let Some(registration) = self.workers.get_mut(&worker) else {
+            return;
+        };
+        let Err(refused) = registration.sender.try_send(event) else {
+            return;
+        };
         registration.demand.slots = 0;
         if let WorkerEvent::Assigned(job) = refused.into_inner() {
             self.push_event(job.id, Event::Undelivered(job.work.attempt));

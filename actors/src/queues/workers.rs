@@ -46,7 +46,10 @@ impl WorkSource {
     /// The messages of a group.
     #[must_use]
     pub fn of_group(lane: Lane) -> Self {
-        Self(Demand { own_lane: Some(lane), ..Demand::default() })
+        Self(Demand {
+            own_lane: Some(lane),
+            ..Demand::default()
+        })
     }
 
     #[must_use]
@@ -57,28 +60,48 @@ impl WorkSource {
     /// Excludes tasks that name the worker's agent.
     #[must_use]
     pub fn without_named(self) -> Self {
-        Self(Demand { own_lane: None, ..self.0 })
+        Self(Demand {
+            own_lane: None,
+            ..self.0
+        })
     }
 }
 
 impl WorkerHandle {
     #[must_use]
     pub const fn caller(&self) -> Caller {
-        Caller { agent: self.agent, worker_id: Some(self.id) }
+        Caller {
+            agent: self.agent,
+            worker_id: Some(self.id),
+        }
     }
 
     /// The tasks that this worker's agent is eligible for, narrowed by `filter`.
     pub async fn source(&self, filter: WorkFilter) -> Result<WorkSource, Refusal> {
         if filter.name.is_some() {
             // Batches cannot wait for this answer, and need it from the worker's first claim on.
-            self.state.context.upgrades.allows(Feature::Cleanups).await?;
+            self.state
+                .context
+                .upgrades
+                .allows(Feature::Cleanups)
+                .await?;
         }
-        let mut found = self.state.context.store.candidates(vec![self.agent], self.state.now()).await?;
+        let mut found = self
+            .state
+            .context
+            .store
+            .candidates(vec![self.agent], self.state.now())
+            .await?;
         let candidate = found.remove(&self.agent).ok_or(ErrorCode::Unauthorized)?;
         let lanes = candidate.lanes(&filter);
-        let capabilities =
-            candidate.capabilities(&filter).chain(candidate.triggers(&filter)).cloned().collect();
-        let own_lane = candidate.takes_named(&filter).then_some(*self.agent.as_bytes());
+        let capabilities = candidate
+            .capabilities(&filter)
+            .chain(candidate.triggers(&filter))
+            .cloned()
+            .collect();
+        let own_lane = candidate
+            .takes_named(&filter)
+            .then_some(*self.agent.as_bytes());
         Ok(WorkSource(Demand {
             lanes,
             capabilities,
@@ -95,23 +118,36 @@ impl WorkerHandle {
 
     /// Sets how many claims the worker may hold at once, and what it may claim.
     pub fn set_slots(&self, slots: usize, WorkSource(demand): WorkSource) {
-        self.state.send(Command::Ready(self.id, Box::new(Demand { slots, ..demand })));
+        self.state.send(Command::Ready(
+            self.id,
+            Box::new(Demand { slots, ..demand }),
+        ));
     }
 
     /// Takes over the listed claims and releases the worker's others. Returns the listed claims that are lost. Leaves
     /// the worker with zero slots.
     pub async fn hold(&self, holding: &[ClaimRef]) -> Result<Vec<TaskId>, Refusal> {
         self.set_slots(0, WorkSource(Demand::default()));
-        let hold =
-            |named: &ClaimRef| (named.task_id, Event::Call(self.caller().into(), named.attempt, Act::Hold));
+        let hold = |named: &ClaimRef| {
+            (
+                named.task_id,
+                Event::Call(self.caller().into(), named.attempt, Act::Hold),
+            )
+        };
         let mut events: Vec<_> = holding.iter().map(hold).collect();
         let had = self.state.workers.lock().claims_of(self.id);
-        let unnamed = had.into_iter().filter(|(task, _)| holding.iter().all(|named| named.task_id != *task));
+        let unnamed = had
+            .into_iter()
+            .filter(|(task, _)| holding.iter().all(|named| named.task_id != *task));
         // Released as the agent rather than as this socket, so that the socket is notified.
         let agent = Caller::from(self.agent).into();
-        let release = Act::Release { delay_ms: Some(0), message: None };
+        let release = Act::Release {
+            delay_ms: Some(0),
+            message: None,
+        };
         events.extend(
-            unnamed.map(|(task, attempt)| (task, Event::Call(agent, Some(attempt), release.clone()))),
+            unnamed
+                .map(|(task, attempt)| (task, Event::Call(agent, Some(attempt), release.clone()))),
         );
         let mut lost = Vec::new();
         for (named, answer) in holding.iter().zip(self.calls.apply_all(events).await) {
@@ -127,10 +163,17 @@ impl WorkerHandle {
     /// Finds the lost tasks that were cancelled or have missed their deadline.
     pub async fn reasons_for(&self, lost: &[TaskId]) -> HashMap<TaskId, Reason> {
         let mut reasons = HashMap::new();
-        for answer in self.calls.apply_all(lost.iter().map(|task| (*task, Event::Tick)).collect()).await {
+        for answer in self
+            .calls
+            .apply_all(lost.iter().map(|task| (*task, Event::Tick)).collect())
+            .await
+        {
             if let Ok((job, attempt)) = answer
-                && job.record().is_some_and(|record| record.workers.contains(&self.agent))
-                && let Some(reason @ (Reason::Cancelled | Reason::Deadline)) = job.why_revoked(attempt)
+                && job
+                    .record()
+                    .is_some_and(|record| record.workers.contains(&self.agent))
+                && let Some(reason @ (Reason::Cancelled | Reason::Deadline)) =
+                    job.why_revoked(attempt)
             {
                 reasons.insert(job.id, reason);
             }
@@ -159,14 +202,29 @@ pub struct Workers {
 
 impl Workers {
     pub(super) fn new(state: &Arc<QueueState>, calls: &Arc<Calls>) -> Self {
-        Self { state: state.clone(), calls: calls.clone(), waiting: Mutex::default() }
+        Self {
+            state: state.clone(),
+            calls: calls.clone(),
+            waiting: Mutex::default(),
+        }
     }
 
     fn add(&self, agent: AgentId, is_socket: bool) -> (WorkerHandle, mpsc::Receiver<WorkerEvent>) {
         let id = new_id(&self.state.context.environment);
         let (sender, receiver) = mpsc::channel(EVENTS_MAX);
-        self.state.send(Command::Register(id, Registration::new(agent, is_socket, sender)));
-        (WorkerHandle { state: self.state.clone(), calls: self.calls.clone(), id, agent }, receiver)
+        self.state.send(Command::Register(
+            id,
+            Registration::new(agent, is_socket, sender),
+        ));
+        (
+            WorkerHandle {
+                state: self.state.clone(),
+                calls: self.calls.clone(),
+                id,
+                agent,
+            },
+            receiver,
+        )
     }
 
     /// Registers a connection as a worker with zero slots. Returns its handle and event receiver.
@@ -184,8 +242,15 @@ impl Workers {
                 "too many claim requests are waiting for a task. The limit is {most} per credential. Retry \
                  when one of your requests has returned"
             ));
-            let limit = Limit { setting: "queue.waiting_claims_per_credential_max", value: most };
-            return Err(Refusal { message, ..Refusal::rate_limited(1_000) }.at(&limit));
+            let limit = Limit {
+                setting: "queue.waiting_claims_per_credential_max",
+                value: most,
+            };
+            return Err(Refusal {
+                message,
+                ..Refusal::rate_limited(1_000)
+            }
+            .at(&limit));
         }
         *count += 1;
         Ok(Waiting(self, credential))
@@ -203,10 +268,18 @@ impl Workers {
         over: impl Future<Output = ()>,
     ) -> Result<Vec<Arc<Job>>, Refusal> {
         let (slots, wait_ms, filter) = request.read(&self.state.context.limits)?;
-        let _waiting = (wait_ms > 0).then(|| self.begin_to_wait(credential)).transpose()?;
+        let _waiting = (wait_ms > 0)
+            .then(|| self.begin_to_wait(credential))
+            .transpose()?;
         let (worker, mut events) = self.add(agent, false);
         let WorkSource(demand) = worker.source(filter).await?;
-        worker.set_slots(slots, WorkSource(Demand { lease_ms: request.lease_ms, ..demand }));
+        worker.set_slots(
+            slots,
+            WorkSource(Demand {
+                lease_ms: request.lease_ms,
+                ..demand
+            }),
+        );
         let first = tokio::select! {
             first = events.recv() => first,
             () = over => {
@@ -222,7 +295,13 @@ impl Workers {
         while events.recv_many(&mut received, slots).await > 0 {}
         Ok(received
             .into_iter()
-            .filter_map(|event| if let WorkerEvent::Assigned(job) = event { Some(job) } else { None })
+            .filter_map(|event| {
+                if let WorkerEvent::Assigned(job) = event {
+                    Some(job)
+                } else {
+                    None
+                }
+            })
             .collect())
     }
 }

@@ -30,7 +30,10 @@ pub struct Apps {
 
 impl Apps {
     pub async fn create(&self, app: App) -> StoreResult<()> {
-        self.context.store.create_app(app, self.context.limits.apps_per_user_max).await
+        self.context
+            .store
+            .create_app(app, self.context.limits.apps_per_user_max)
+            .await
     }
 
     pub async fn get(&self, owner: Option<UserId>, id: AppId) -> StoreResult<App> {
@@ -55,7 +58,10 @@ impl Apps {
         made_by: Option<CredentialId>,
         keys_max: usize,
     ) -> StoreResult<()> {
-        self.context.store.create_app_key(key, made_by, keys_max).await
+        self.context
+            .store
+            .create_app_key(key, made_by, keys_max)
+            .await
     }
 
     pub async fn keys(&self, app: AppId) -> StoreResult<Vec<AppKey>> {
@@ -74,7 +80,11 @@ impl Apps {
     }
 
     pub async fn delete(&self, app: AppId) -> StoreResult<()> {
-        let keys = self.context.store.delete_app(app, self.context.environment.now()).await?;
+        let keys = self
+            .context
+            .store
+            .delete_app(app, self.context.environment.now())
+            .await?;
         self.end_keys(&keys);
         self.end_users.forget_app(app);
         Ok(())
@@ -82,7 +92,10 @@ impl Apps {
 
     /// Returns the number of connections closed on this node.
     pub async fn revoke_key(&self, app: AppId, key: AppKeyId) -> StoreResult<usize> {
-        self.context.store.revoke_app_key(app, key, self.context.environment.now()).await?;
+        self.context
+            .store
+            .revoke_app_key(app, key, self.context.environment.now())
+            .await?;
         Ok(self.end_keys(&[key]))
     }
 
@@ -94,7 +107,9 @@ impl Apps {
                 self.meters.configure(&app);
                 self.close_false_agents(&app).await;
             }
-            Err(error) => tracing::warn!(%error, "cannot reload an app; keeping its previous settings"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot reload an app; keeping its previous settings")
+            }
         }
     }
 
@@ -110,7 +125,12 @@ impl Apps {
             Some(agent) => !agents.contains(&agent),
             None => app.is_bound && agent_of(&peer.grant.peer).is_some(),
         };
-        for peer in self.directory.all().iter().filter(|peer| peer.app() == app.id && is_false(peer)) {
+        for peer in self
+            .directory
+            .all()
+            .iter()
+            .filter(|peer| peer.app() == app.id && is_false(peer))
+        {
             peer.close(
                 CloseCode::InvalidToken,
                 "this peer id is reserved for an agent. Connect with another peer id",
@@ -120,7 +140,11 @@ impl Apps {
 
     fn end_keys(&self, keys: &[AppKeyId]) -> usize {
         keys.iter().for_each(|key| self.keys.forget(*key));
-        let ended: Vec<_> = keys.iter().map(|key| CredentialId::from_bytes(*key.as_bytes())).collect();
-        self.notices.credentials_ended(&ended, "the key was revoked")
+        let ended: Vec<_> = keys
+            .iter()
+            .map(|key| CredentialId::from_bytes(*key.as_bytes()))
+            .collect();
+        self.notices
+            .credentials_ended(&ended, "the key was revoked")
     }
 }

@@ -77,38 +77,65 @@ impl Channel {
         struct Chunk {
             seq: u64,
         }
-        let Some(position) = &mut self.position else { return };
-        let seq = if self.held.is_some() { &mut self.held_seq } else { &mut position.seq };
-        *seq = serde_json::from_str(payload.get()).ok().map(|Chunk { seq }| seq).max(*seq);
+        let Some(position) = &mut self.position else {
+            return;
+        };
+        let seq = if self.held.is_some() {
+            &mut self.held_seq
+        } else {
+            &mut position.seq
+        };
+        *seq = serde_json::from_str(payload.get())
+            .ok()
+            .map(|Chunk { seq }| seq)
+            .max(*seq);
     }
 }
 
 /// A pending request and its `requestId`.
 enum Pending {
-    Join { topic: SmolStr, request: Option<Box<str>>, resumes: bool },
-    Other { request: Option<Box<str>>, reservation: Option<Reservation> },
+    Join {
+        topic: SmolStr,
+        request: Option<Box<str>>,
+        resumes: bool,
+    },
+    Other {
+        request: Option<Box<str>>,
+        reservation: Option<Reservation>,
+    },
 }
 
 impl Listener for Peer {
     fn has_room(&self) -> bool {
-        self.sink.backlog() + self.bridge_state().map_or(0, |state| state.lock().held_bytes())
+        self.sink.backlog()
+            + self
+                .bridge_state()
+                .map_or(0, |state| state.lock().held_bytes())
             <= WAITING_BYTES_MAX
     }
 
     /// Handles a frame from an in-process socket. Runs under that socket's lock, so it must not send to the socket.
     fn hear(&self, heard: &ServerMessage<'_>) {
-        let Some(state) = self.bridge_state() else { return };
+        let Some(state) = self.bridge_state() else {
+            return;
+        };
         let mut state = state.lock();
         if heard.event == phoenix::REPLY {
-            let pending = heard.reference.and_then(|reference| state.pending.remove(&reference));
-            if let (Some(pending), Ok(reply)) = (pending, serde_json::from_str(heard.payload.get())) {
+            let pending = heard
+                .reference
+                .and_then(|reference| state.pending.remove(&reference));
+            if let (Some(pending), Ok(reply)) = (pending, serde_json::from_str(heard.payload.get()))
+            {
                 self.handle_reply(&mut state, pending, &reply);
             }
             return;
         }
         // Ignore frames left over from an earlier join.
-        let is_current = |channel: &&mut Channel| heard.join.is_none_or(|join| join == channel.join);
-        let Some(channel) = state.channels.get_mut(&*heard.topic).filter(is_current) else { return };
+        let is_current =
+            |channel: &&mut Channel| heard.join.is_none_or(|join| join == channel.join);
+        let Some(channel) = state.channels.get_mut(&*heard.topic).filter(is_current) else {
+            return;
+        };
         let own = &self.grant.peer;
         let frames = match &*heard.event {
             phoenix::CLOSE => {
@@ -124,14 +151,23 @@ impl Listener for Peer {
             }
             phoenix::PRESENCE_STATE | phoenix::PRESENCE_DIFF if channel.name.is_empty() => return,
             phoenix::PRESENCE_STATE => {
-                vec![channel.online.get_or_insert_default().begin(&channel.name, own, heard.payload)]
+                vec![channel.online.get_or_insert_default().begin(
+                    &channel.name,
+                    own,
+                    heard.payload,
+                )]
             }
             phoenix::PRESENCE_DIFF => {
-                channel.online.get_or_insert_default().change(&channel.name, own, heard.payload)
+                channel
+                    .online
+                    .get_or_insert_default()
+                    .change(&channel.name, own, heard.payload)
             }
             event::NEW_MESSAGE if heard.is_only_a_hint() => return,
             event::NEW_MESSAGE if heard.topic.starts_with("messages:") => {
-                let Some((id, frame)) = bridge::direct(heard.payload) else { return };
+                let Some((id, frame)) = bridge::direct(heard.payload) else {
+                    return;
+                };
                 self.acknowledge_message(heard.topic.as_ref().into(), id);
                 vec![frame]
             }
@@ -156,20 +192,28 @@ impl Listener for Peer {
     /// draining node closes the peer itself.
     fn ended(&self) {
         if self.is_there() && !self.realtime.core.is_draining() {
-            self.close(CloseCode::Disconnected, "the connection to the node has ended. Reconnect");
+            self.close(
+                CloseCode::Disconnected,
+                "the connection to the node has ended. Reconnect",
+            );
         }
     }
 }
 
 impl State {
     fn held_bytes(&self) -> usize {
-        self.channels.values().flat_map(|channel| channel.held.iter().flatten()).map(Bytes::len).sum()
+        self.channels
+            .values()
+            .flat_map(|channel| channel.held.iter().flatten())
+            .map(Bytes::len)
+            .sum()
     }
 
     /// The reference for a request. `None` is the bridge's own, whose reply is discarded.
     fn next(&mut self, pending: Option<Pending>) -> u64 {
         self.references += 1;
-        self.pending.extend(pending.map(|pending| (self.references, pending)));
+        self.pending
+            .extend(pending.map(|pending| (self.references, pending)));
         self.references
     }
 }
@@ -181,7 +225,11 @@ const fn line(mount: Mount) -> usize {
 
 impl Bridge {
     pub fn new(principal: Principal) -> Self {
-        Self { principal, sockets: Default::default(), state: Mutex::default() }
+        Self {
+            principal,
+            sockets: Default::default(),
+            state: Mutex::default(),
+        }
     }
 }
 
@@ -196,7 +244,10 @@ impl Peer {
 
     /// The in-process sockets opened so far.
     pub(super) fn inner_sockets(&self) -> impl Iterator<Item = &InnerSocket> {
-        self.bridge.iter().flat_map(|bridge| &bridge.sockets).filter_map(OnceLock::get)
+        self.bridge
+            .iter()
+            .flat_map(|bridge| &bridge.sockets)
+            .filter_map(OnceLock::get)
     }
 
     fn inner_socket(&self, mount: Mount) -> Result<&InnerSocket, Problem> {
@@ -205,19 +256,30 @@ impl Peer {
         if let Some(socket) = socket.get() {
             return Ok(socket);
         }
-        let made =
-            InnerSocket::open(&self.realtime.core, mount, bridge.principal.clone(), self.myself.clone());
+        let made = InnerSocket::open(
+            &self.realtime.core,
+            mount,
+            bridge.principal.clone(),
+            self.myself.clone(),
+        );
         let made = made.ok_or(Problem::ChannelLimitExceeded)?;
         Ok(socket.get_or_init(|| made))
     }
 
     fn send_inner(&self, mount: Mount, text: &str) -> Result<(), Problem> {
-        if self.inner_socket(mount)?.send(text) { Ok(()) } else { Err(Problem::MalformedMessage) }
+        if self.inner_socket(mount)?.send(text) {
+            Ok(())
+        } else {
+            Err(Problem::MalformedMessage)
+        }
     }
 
     /// Joins the agent's topics, which marks it online and delivers its events and messages.
     pub(super) fn begin_as_agent(&self, agent: AgentId) {
-        for (mount, topic) in [(Mount::Agent, agent_topic(agent)), (Mount::Main, messages_topic(agent))] {
+        for (mount, topic) in [
+            (Mount::Agent, agent_topic(agent)),
+            (Mount::Main, messages_topic(agent)),
+        ] {
             if let Err(problem) = self.join_topic(mount, topic, None, None, None) {
                 tracing::warn!(%agent, code = problem.code(), "an agent connected to the realtime endpoint `/v1`, but could not be marked as online");
             }
@@ -238,36 +300,67 @@ impl Peer {
         let topic = SmolStr::from(topic);
         let after = position.and_then(|position| position.seq);
         let request = request.map(Box::from);
-        let pending =
-            channel.map(|_| Pending::Join { topic: topic.clone(), request, resumes: after.is_some() });
+        let pending = channel.map(|_| Pending::Join {
+            topic: topic.clone(),
+            request,
+            resumes: after.is_some(),
+        });
         let reference = {
             let mut state = state.lock();
             let reference = state.next(pending);
             let name = channel.cloned().unwrap_or_default();
             let held = channel.map(|_| Vec::new());
-            let channel =
-                Channel { name, join: reference, mount, online: None, held, position, held_seq: None };
+            let channel = Channel {
+                name,
+                join: reference,
+                mount,
+                online: None,
+                held,
+                position,
+                held_seq: None,
+            };
             state.channels.insert(topic.clone(), channel);
             reference
         };
-        let payload = after.map_or_else(Json::empty_object, |seq| Json::of(&json!({ "after_seq": seq })));
+        let payload = after.map_or_else(Json::empty_object, |seq| {
+            Json::of(&json!({ "after_seq": seq }))
+        });
         // Outside the lock: the reply may arrive synchronously.
-        self.send_inner(mount, &bridge::message(reference, reference, &topic, phoenix::JOIN, &payload))
+        self.send_inner(
+            mount,
+            &bridge::message(reference, reference, &topic, phoenix::JOIN, &payload),
+        )
     }
 
     /// Stops the delivery of tasks' streams, and returns the last seq that each has sent.
     pub(super) fn leave_streams(&self) -> Vec<(SubscriptionKey, u64)> {
-        let Some(mut state) = self.bridge_state().map(Mutex::lock) else { return Vec::new() };
-        let streams = state.channels.extract_if(|_, channel| channel.position.is_some());
-        streams.filter_map(|(_, channel)| Some((channel.position?.key, channel.position?.seq?))).collect()
+        let Some(mut state) = self.bridge_state().map(Mutex::lock) else {
+            return Vec::new();
+        };
+        let streams = state
+            .channels
+            .extract_if(|_, channel| channel.position.is_some());
+        streams
+            .filter_map(|(_, channel)| Some((channel.position?.key, channel.position?.seq?)))
+            .collect()
     }
 
     /// Leaves a bridged channel.
     pub(super) fn leave_topic(&self, topic: &str) {
-        let Some(state) = self.bridge_state() else { return };
-        let Some(channel) = state.lock().channels.remove(topic) else { return };
+        let Some(state) = self.bridge_state() else {
+            return;
+        };
+        let Some(channel) = state.lock().channels.remove(topic) else {
+            return;
+        };
         let reference = state.lock().next(None);
-        let text = bridge::message(channel.join, reference, topic, phoenix::LEAVE, &Json::empty_object());
+        let text = bridge::message(
+            channel.join,
+            reference,
+            topic,
+            phoenix::LEAVE,
+            &Json::empty_object(),
+        );
         // The channel is already removed, so the result does not matter.
         let _left = self.send_inner(channel.mount, &text);
     }
@@ -282,7 +375,13 @@ impl Peer {
     ) -> Result<(), Problem> {
         let agent = self.agent().ok_or(Problem::ChannelNotAuthorized)?;
         let chunk = bridge::chunk(topic, data, key)?;
-        self.push(Mount::Agent, &agent_topic(agent), event::TASK_STREAM_CHUNK, &chunk, request)
+        self.push(
+            Mount::Agent,
+            &agent_topic(agent),
+            event::TASK_STREAM_CHUNK,
+            &chunk,
+            request,
+        )
     }
 
     /// Sends a message to an agent that is not connected at `/v1`; replies asynchronously.
@@ -293,7 +392,13 @@ impl Peer {
         request: Option<&str>,
     ) -> Result<(), Problem> {
         let topic = messages_topic(self.agent().ok_or(Problem::PeerNotFound)?);
-        self.push(Mount::Main, &topic, event::SEND_MESSAGE, &bridge::letter(to, data), request)
+        self.push(
+            Mount::Main,
+            &topic,
+            event::SEND_MESSAGE,
+            &bridge::letter(to, data),
+            request,
+        )
     }
 
     fn push(
@@ -307,11 +412,24 @@ impl Peer {
         let state = self.bridge_state().ok_or(Problem::ChannelNotAuthorized)?;
         let (join, reference) = {
             let mut state = state.lock();
-            let join = state.channels.get(topic).map(|channel| channel.join).ok_or(Problem::BackendError)?;
+            let join = state
+                .channels
+                .get(topic)
+                .map(|channel| channel.join)
+                .ok_or(Problem::BackendError)?;
             let reservation = (event != event::ACKNOWLEDGE).then(|| self.meter.reserve());
-            (join, state.next(Some(Pending::Other { request: request.map(Box::from), reservation })))
+            (
+                join,
+                state.next(Some(Pending::Other {
+                    request: request.map(Box::from),
+                    reservation,
+                })),
+            )
         };
-        self.send_inner(mount, &bridge::message(join, reference, topic, event, payload))
+        self.send_inner(
+            mount,
+            &bridge::message(join, reference, topic, event, payload),
+        )
     }
 
     fn handle_reply(&self, state: &mut State, pending: Pending, reply: &Reply) {
@@ -320,25 +438,39 @@ impl Peer {
                 let (code, message) = reply.refusal();
                 return self.write(&frame::refusal(code, message, request.as_deref()));
             }
-            let standing = reply.number("seq").map(|seq| ChannelPosition { seq, recovered });
+            let standing = reply
+                .number("seq")
+                .map(|seq| ChannelPosition { seq, recovered });
             self.acknowledge_standing(request.as_deref(), standing);
         };
         let (topic, request, resumes) = match pending {
-            Pending::Other { request, reservation } => {
+            Pending::Other {
+                request,
+                reservation,
+            } => {
                 if let Some(reservation) = reservation.filter(|_| reply.is_ok()) {
                     reservation.charge();
                 }
                 return answer(request, None);
             }
-            Pending::Join { topic, request, resumes } => (topic, request, resumes),
+            Pending::Join {
+                topic,
+                request,
+                resumes,
+            } => (topic, request, resumes),
         };
-        let was_cut = reply.response.get("truncated").and_then(serde_json::Value::as_bool);
+        let was_cut = reply
+            .response
+            .get("truncated")
+            .and_then(serde_json::Value::as_bool);
         answer(request, was_cut.filter(|_| resumes).map(|was_cut| !was_cut));
         if !reply.is_ok() {
             state.channels.remove(&topic);
             return;
         }
-        let Some(peer) = self.myself.upgrade() else { return };
+        let Some(peer) = self.myself.upgrade() else {
+            return;
+        };
         span::spawn(async move {
             // As on any channel, the member list follows once the reply has been read.
             peer.until_read().await;
@@ -347,10 +479,14 @@ impl Peer {
     }
 
     fn release(&self, topic: &str) {
-        let Some(state) = self.bridge_state() else { return };
+        let Some(state) = self.bridge_state() else {
+            return;
+        };
         // Under the lock, so that nothing overtakes the buffered frames.
         let mut state = state.lock();
-        let Some(channel) = state.channels.get_mut(topic) else { return };
+        let Some(channel) = state.channels.get_mut(topic) else {
+            return;
+        };
         if channel.mount != Mount::Main {
             let nobody = Room::default().snapshot(&channel.name, "").concat();
             self.broadcast(&encoder::text(&nobody));
@@ -358,12 +494,19 @@ impl Peer {
         if let Some(position) = &mut channel.position {
             position.seq = position.seq.max(channel.held_seq);
         }
-        channel.held.take().into_iter().flatten().for_each(|frame| self.broadcast(&frame));
+        channel
+            .held
+            .take()
+            .into_iter()
+            .flatten()
+            .for_each(|frame| self.broadcast(&frame));
     }
 
     /// Acknowledges a message once the peer has read it.
     fn acknowledge_message(&self, topic: SmolStr, id: String) {
-        let Some(peer) = self.myself.upgrade() else { return };
+        let Some(peer) = self.myself.upgrade() else {
+            return;
+        };
         span::spawn(async move {
             peer.until_read().await;
             let payload = Json::of(&json!({ "message_id": id }));

@@ -51,16 +51,30 @@ struct Entry {
 
 impl Directory {
     pub(super) fn new(context: Arc<Context>, nodes: Arc<Nodes>) -> Self {
-        Self { context, nodes, hasher: RandomState::new(), entries: Mutex::default() }
+        Self {
+            context,
+            nodes,
+            hasher: RandomState::new(),
+            entries: Mutex::default(),
+        }
     }
 
     fn key(&self, peer: &Peer) -> (u64, u64) {
-        (self.hasher.hash_one((peer.app(), peer.grant.peer.as_str())), peer.id)
+        (
+            self.hasher.hash_one((peer.app(), peer.grant.peer.as_str())),
+            peer.id,
+        )
     }
 
     pub(super) fn add(&self, peer: &Arc<Peer>) {
         let key = self.key(peer);
-        self.entries.lock().insert(key, Entry { peer: peer.clone(), subscription: None });
+        self.entries.lock().insert(
+            key,
+            Entry {
+                peer: peer.clone(),
+                subscription: None,
+            },
+        );
     }
 
     /// Lets other nodes reach a connection until it is removed.
@@ -85,7 +99,9 @@ impl Directory {
     fn find(&self, app: AppId, name: &str) -> Vec<Arc<Peer>> {
         let hash = self.hasher.hash_one((app, name));
         let entries = self.entries.lock();
-        let peers = entries.range((hash, 0)..=(hash, u64::MAX)).map(|(_, entry)| &entry.peer);
+        let peers = entries
+            .range((hash, 0)..=(hash, u64::MAX))
+            .map(|(_, entry)| &entry.peer);
         peers
             .filter(|peer| peer.app() == app && peer.grant.peer == name && peer.is_there())
             .cloned()
@@ -93,35 +109,54 @@ impl Directory {
     }
 
     pub(super) fn all(&self) -> Vec<Arc<Peer>> {
-        self.entries.lock().values().map(|entry| entry.peer.clone()).collect()
+        self.entries
+            .lock()
+            .values()
+            .map(|entry| entry.peer.clone())
+            .collect()
     }
 
     /// Sends a direct message to every connection of a peer. Returns whether the peer is connected.
     pub(super) fn send(&self, app: AppId, to: &str, encoded: &Json) -> bool {
         let here = self.find(app, to);
-        let Some(message) = Message::read(encoded) else { return false };
+        let Some(message) = Message::read(encoded) else {
+            return false;
+        };
         if !here.is_empty() {
             let frame = direct_frame(&message, encoded.as_bytes().len());
             here.iter().for_each(|peer| peer.write_direct(&frame));
         }
-        self.context.pubsub.publish_elsewhere(&peer_topic(app, to), DIRECT, encoded) > 0 || !here.is_empty()
+        self.context
+            .pubsub
+            .publish_elsewhere(&peer_topic(app, to), DIRECT, encoded)
+            > 0
+            || !here.is_empty()
     }
 
     /// Writes a frame about an intervention to every connection of a peer.
     pub(super) fn notify(&self, app: AppId, peer: &str, frame: &Json) {
         let text = encoder::text(frame.as_bytes());
-        self.find(app, peer).iter().for_each(|peer| peer.write_question(&text));
-        self.context.pubsub.publish_elsewhere(&peer_topic(app, peer), FRAME, frame);
+        self.find(app, peer)
+            .iter()
+            .for_each(|peer| peer.write_question(&text));
+        self.context
+            .pubsub
+            .publish_elsewhere(&peer_topic(app, peer), FRAME, frame);
     }
 
     /// Closes a peer's connections on all nodes and returns their number.
     pub async fn disconnect(&self, app: AppId, peer: &str) -> usize {
-        self.disconnect_here(app, peer) + self.nodes.request(NodeRequest::Remove(peer_topic(app, peer))).await
+        self.disconnect_here(app, peer)
+            + self
+                .nodes
+                .request(NodeRequest::Remove(peer_topic(app, peer)))
+                .await
     }
 
     pub(super) fn disconnect_here(&self, app: AppId, peer: &str) -> usize {
         let here = self.find(app, peer);
-        here.iter().for_each(|peer| peer.close(CloseCode::Removed, "disconnected by the app"));
+        here.iter()
+            .for_each(|peer| peer.close(CloseCode::Removed, "disconnected by the app"));
         here.len()
     }
 }

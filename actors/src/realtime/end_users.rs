@@ -43,7 +43,11 @@ pub struct EndUsers {
 }
 
 impl EndUsers {
-    pub(super) fn new(context: &Arc<Context>, connections: Arc<Connections>, keys: Arc<Keys>) -> Self {
+    pub(super) fn new(
+        context: &Arc<Context>,
+        connections: Arc<Connections>,
+        keys: Arc<Keys>,
+    ) -> Self {
         Self {
             context: context.clone(),
             connections,
@@ -59,9 +63,13 @@ impl EndUsers {
         key: K,
         read: impl Future<Output = StoreResult<V>>,
     ) -> StoreResult<Option<V>> {
-        let now = ReadAt { ms: self.context.environment.monotonic_ms(), ends: self.connections.ends() };
-        if let Some((_, value)) =
-            cache.get(&key).filter(|(at, _)| at.ends == now.ends && now.ms < at.ms + RECENT_MS)
+        let now = ReadAt {
+            ms: self.context.environment.monotonic_ms(),
+            ends: self.connections.ends(),
+        };
+        if let Some((_, value)) = cache
+            .get(&key)
+            .filter(|(at, _)| at.ends == now.ends && now.ms < at.ms + RECENT_MS)
         {
             return Ok(value);
         }
@@ -86,7 +94,12 @@ impl EndUsers {
             {
                 return Err(StoreError::NotFound);
             }
-            Ok(EndUserApp { owner: app.owner, settings, agent, signing_key: app.signing_key })
+            Ok(EndUserApp {
+                owner: app.owner,
+                settings,
+                agent,
+                signing_key: app.signing_key,
+            })
         };
         self.cached(&self.apps, id, read).await
     }
@@ -97,16 +110,22 @@ impl EndUsers {
         if identity.expires_at <= now {
             return Ok(None);
         }
-        let Some(app) = self.app(identity.app).await? else { return Ok(None) };
+        let Some(app) = self.app(identity.app).await? else {
+            return Ok(None);
+        };
         let is_live = match &identity.issuer {
             Issuer::AppKey(id) => self.keys.find(*id).await?.is_some(),
             Issuer::AgentKey(id) => {
-                let key = self.cached(&self.agent_keys, *id, self.context.store.credential(*id)).await?;
+                let key = self
+                    .cached(&self.agent_keys, *id, self.context.store.credential(*id))
+                    .await?;
                 key.is_some_and(|key| key.is_live(now) && key.owner == Owner::Agent(app.agent.id))
             }
-            Issuer::Provider(issuer) => {
-                app.settings.jwks.as_ref().is_some_and(|provider| provider.issuer == *issuer)
-            }
+            Issuer::Provider(issuer) => app
+                .settings
+                .jwks
+                .as_ref()
+                .is_some_and(|provider| provider.issuer == *issuer),
         };
         Ok(is_live.then_some(app))
     }

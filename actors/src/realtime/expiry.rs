@@ -45,11 +45,18 @@ impl Expiries {
 
     /// Returns when [`Self::end_expired`] may have work.
     pub async fn wait(&self, environment: &Environment) {
-        let first = self.due.lock().first_key_value().map(|((at_ms, _), _)| *at_ms);
+        let first = self
+            .due
+            .lock()
+            .first_key_value()
+            .map(|((at_ms, _), _)| *at_ms);
         let sooner = self.has_new_first.notified();
-        let Some(at_ms) = first else { return sooner.await };
+        let Some(at_ms) = first else {
+            return sooner.await;
+        };
         let sleep_ms = (at_ms - environment.now().unix_ms()).clamp(0, SLEEP_MAX_MS);
-        let _due = tokio::time::timeout(Duration::from_millis(sleep_ms.unsigned_abs()), sooner).await;
+        let _due =
+            tokio::time::timeout(Duration::from_millis(sleep_ms.unsigned_abs()), sooner).await;
     }
 
     /// Closes connections whose tokens are about to expire.
@@ -59,6 +66,9 @@ impl Expiries {
             let later = due.split_off(&(now.unix_ms() + 1, 0));
             std::mem::replace(&mut *due, later)
         };
-        expired.into_values().filter_map(|peer| peer.upgrade()).for_each(|peer| peer.expire());
+        expired
+            .into_values()
+            .filter_map(|peer| peer.upgrade())
+            .for_each(|peer| peer.expire());
     }
 }

@@ -36,14 +36,24 @@ struct GroupMember {
 impl GroupMember {
     /// The member's presence key.
     fn key(&self) -> SmolStr {
-        let Self { id, by, node, group } = self;
+        let Self {
+            id,
+            by,
+            node,
+            group,
+        } = self;
         smol_str::format_smolstr!("{id:016x}{by:016x}{node}/{group}")
     }
 
     fn read(key: &str) -> Option<Self> {
         let number = |at: usize| u64::from_str_radix(key.get(at..at + 16)?, 16).ok();
         let (node, group) = key.get(32..)?.split_once('/')?;
-        Some(Self { id: number(0)?, by: number(16)?, node: node.into(), group: group.into() })
+        Some(Self {
+            id: number(0)?,
+            by: number(16)?,
+            node: node.into(),
+            group: group.into(),
+        })
     }
 }
 
@@ -72,21 +82,37 @@ pub(super) struct Groups {
 
 impl Groups {
     pub fn new(context: Arc<Context>, presence: Arc<Presence>, rooms: Arc<Rooms>) -> Self {
-        Self { context, presence, rooms, round_robins: Cache::new(ROUND_ROBINS_MAX) }
+        Self {
+            context,
+            presence,
+            rooms,
+            round_robins: Cache::new(ROUND_ROBINS_MAX),
+        }
     }
 
     /// Tracks connection `by` in presence as the group member `id`.
     pub fn join(&self, topic: &str, group: &str, id: u64, by: u64) -> Tracked {
         let node = self.context.cluster.me().name.clone();
-        let member = GroupMember { id, by, node, group: group.into() };
-        self.presence.track(groups_topic(topic), member.key(), shown(Json::empty_object()))
+        let member = GroupMember {
+            id,
+            by,
+            node,
+            group: group.into(),
+        };
+        self.presence.track(
+            groups_topic(topic),
+            member.key(),
+            shown(Json::empty_object()),
+        )
     }
 
     /// The members of a channel's groups, except the connection that published `message`.
     fn recipients(&self, topic: &str, message: &Json) -> impl Iterator<Item = GroupMember> + use<> {
         let by = Message::read(message).map_or(0, |message| message.by);
         let entries = self.presence.entries(&groups_topic(topic)).into_iter();
-        entries.filter_map(|(key, _)| GroupMember::read(&key)).filter(move |member| member.by != by)
+        entries
+            .filter_map(|(key, _)| GroupMember::read(&key))
+            .filter(move |member| member.by != by)
     }
 
     /// Delivers a message to one member of each group.
@@ -96,7 +122,13 @@ impl Groups {
             groups.entry(member.group.clone()).or_default().push(member);
         }
         for (group, members) in groups {
-            let routed = Routed { topic: topic.clone(), group, to: 0, tries: 0, message: message.clone() };
+            let routed = Routed {
+                topic: topic.clone(),
+                group,
+                to: 0,
+                tries: 0,
+                message: message.clone(),
+            };
             self.route(routed, &members);
         }
     }
@@ -117,7 +149,10 @@ impl Groups {
                 self.deliver_here(&routed)
             } else {
                 let topic = node_topic(&member.node);
-                self.context.pubsub.publish_elsewhere(&topic, ROUTED, &Json::of(&routed)) > 0
+                self.context
+                    .pubsub
+                    .publish_elsewhere(&topic, ROUTED, &Json::of(&routed))
+                    > 0
             };
             if is_taken {
                 return;
@@ -127,7 +162,9 @@ impl Groups {
     }
 
     fn deliver_here(&self, routed: &Routed) -> bool {
-        self.rooms.get(&routed.topic).is_some_and(|room| room.offer(routed.to, &routed.message))
+        self.rooms
+            .get(&routed.topic)
+            .is_some_and(|room| room.offer(routed.to, &routed.message))
     }
 
     /// Delivers a message routed here by another node, or reroutes it if the member cannot take it.
@@ -141,7 +178,13 @@ impl Groups {
         }
         let mut others: Vec<_> = self.recipients(&routed.topic, &routed.message).collect();
         others.retain(|member| member.group == routed.group && member.id != routed.to);
-        self.route(Routed { tries: routed.tries + 1, ..routed }, &others);
+        self.route(
+            Routed {
+                tries: routed.tries + 1,
+                ..routed
+            },
+            &others,
+        );
     }
 }
 
@@ -151,9 +194,19 @@ mod tests {
 
     #[test]
     fn a_member_is_known_by_its_key() {
-        let member = GroupMember { id: 7, by: u64::MAX, node: "a.b-1".into(), group: "R & D/é".into() };
+        let member = GroupMember {
+            id: 7,
+            by: u64::MAX,
+            node: "a.b-1".into(),
+            group: "R & D/é".into(),
+        };
         assert_eq!(GroupMember::read(&member.key()), Some(member));
-        for nothing in ["", "a", "00000000000000070000000000000007", "é000000000000007000000000000000é/a"] {
+        for nothing in [
+            "",
+            "a",
+            "00000000000000070000000000000007",
+            "é000000000000007000000000000000é/a",
+        ] {
             assert_eq!(GroupMember::read(nothing), None, "{nothing}");
         }
     }

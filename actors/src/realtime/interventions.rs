@@ -94,15 +94,31 @@ pub struct Interventions {
 
 impl Interventions {
     /// Asks a person and returns the question, or the earlier one with the same idempotency key.
-    pub async fn ask(&self, app: AppId, question: Question, from: &str) -> Result<Intervention, Problem> {
+    pub async fn ask(
+        &self,
+        app: AppId,
+        question: Question,
+        from: &str,
+    ) -> Result<Intervention, Problem> {
         let now = self.context.environment.now();
-        let key = question.key.as_ref().map(|key| hash(&[from.as_bytes(), key.as_bytes()]));
-        let asked =
-            question.ask(from, InterventionId::new(now, self.context.environment.id_entropy()), now)?;
+        let key = question
+            .key
+            .as_ref()
+            .map(|key| hash(&[from.as_bytes(), key.as_bytes()]));
+        let asked = question.ask(
+            from,
+            InterventionId::new(now, self.context.environment.id_entropy()),
+            now,
+        )?;
         let meter = self.meters.of(app);
         let reservation = meter.check().map(|()| meter.reserve())?;
         meter.admit(&self.context.quotas, Json::of(&asked).as_bytes().len())?;
-        let stored = self.context.store.ask(app, asked.clone(), key, OPEN_MAX).await.map_err(problem)?;
+        let stored = self
+            .context
+            .store
+            .ask(app, asked.clone(), key, OPEN_MAX)
+            .await
+            .map_err(problem)?;
         if stored.id == asked.id {
             reservation.charge();
             // Notify all nodes first, so that a peer connecting in between does not miss the question.
@@ -116,7 +132,11 @@ impl Interventions {
     /// # Errors
     /// The question does not exist, or the store is unavailable.
     pub async fn get(&self, app: AppId, id: InterventionId) -> Result<Intervention, Problem> {
-        self.context.store.intervention(app, id).await.map_err(problem)
+        self.context
+            .store
+            .intervention(app, id)
+            .await
+            .map_err(problem)
     }
 
     /// Lists an app's open questions after `after`, oldest first, optionally only those addressed to `peer`.
@@ -127,7 +147,10 @@ impl Interventions {
         after: Option<InterventionId>,
         most: usize,
     ) -> StoreResult<Vec<Intervention>> {
-        self.context.store.open_interventions(app, peer, after, most).await
+        self.context
+            .store
+            .open_interventions(app, peer, after, most)
+            .await
     }
 
     /// Answers a question as a peer.
@@ -143,7 +166,9 @@ impl Interventions {
     ) -> Result<Intervention, Problem> {
         loop {
             let asked = self.get(app, id).await?;
-            let Some(answered) = asked.answer(by, answer.clone(), self.context.environment.now())? else {
+            let Some(answered) =
+                asked.answer(by, answer.clone(), self.context.environment.now())?
+            else {
                 return Ok(asked);
             };
             if self.settle(app, &answered).await? {
@@ -167,7 +192,12 @@ impl Interventions {
 
     /// Stores a question's outcome and notifies both sides. Returns `false` if it was already settled.
     async fn settle(&self, app: AppId, settled: &Intervention) -> Result<bool, Problem> {
-        match self.context.store.settle_intervention(app, settled.clone()).await {
+        match self
+            .context
+            .store
+            .settle_intervention(app, settled.clone())
+            .await
+        {
             Ok(()) => {}
             Err(StoreError::Conflict) => return Ok(false),
             Err(error) => return Err(problem(error)),
@@ -177,7 +207,9 @@ impl Interventions {
         if settled.from != settled.to {
             self.directory.notify(app, &settled.from, &frame);
         }
-        self.context.pubsub.publish(&question_topic(settled.id), SETTLED, Json::null());
+        self.context
+            .pubsub
+            .publish(&question_topic(settled.id), SETTLED, Json::null());
         Ok(true)
     }
 
@@ -193,9 +225,17 @@ impl Interventions {
     ) -> Result<Intervention, Problem> {
         let settled = Arc::new(Notify::new());
         let listener = u64::from_be_bytes(self.context.environment.random());
-        let _subscription = self.context.pubsub.listen(question_topic(id), listener, settled.clone()).await;
+        let _subscription = self
+            .context
+            .pubsub
+            .listen(question_topic(id), listener, settled.clone())
+            .await;
         let asked = self.get(app, id).await?;
-        if asked.status != Status::Open || tokio::time::timeout(longest, settled.notified()).await.is_err() {
+        if asked.status != Status::Open
+            || tokio::time::timeout(longest, settled.notified())
+                .await
+                .is_err()
+        {
             return Ok(asked);
         }
         self.get(app, id).await
@@ -226,12 +266,18 @@ impl Peer {
 
     pub(super) fn take_free_reply(&self) -> bool {
         let mut channels = self.channels.lock();
-        channels.free_replies.checked_sub(1).map(|left| channels.free_replies = left).is_some()
+        channels
+            .free_replies
+            .checked_sub(1)
+            .map(|left| channels.free_replies = left)
+            .is_some()
     }
 
     /// Sends a new connection the open questions addressed to its peer.
     pub(super) fn send_open_questions(self: &Arc<Self>) {
-        let Some(asked) = self.meter.questions.unknown() else { return };
+        let Some(asked) = self.meter.questions.unknown() else {
+            return;
+        };
         let peer = self.clone();
         span::spawn(async move {
             let app = peer.app();
@@ -242,7 +288,9 @@ impl Peer {
             }
             let mut after = None;
             loop {
-                let part = interventions.list_open(app, Some(peer.grant.peer.to_string()), after, PAGE).await;
+                let part = interventions
+                    .list_open(app, Some(peer.grant.peer.to_string()), after, PAGE)
+                    .await;
                 let open = match part {
                     Ok(open) => open,
                     Err(error) => {
@@ -274,7 +322,11 @@ impl Peer {
     ) -> Result<(), Problem> {
         self.grant.may(Action::Send)?;
         self.reply_async(request, async move |peer| {
-            let asked = peer.realtime.interventions.ask(peer.app(), question, &peer.grant.peer).await?;
+            let asked = peer
+                .realtime
+                .interventions
+                .ask(peer.app(), question, &peer.grant.peer)
+                .await?;
             Ok(Some(asked.id))
         });
         Ok(())
@@ -284,7 +336,9 @@ impl Peer {
     pub(super) fn look_at_question(self: &Arc<Self>, id: InterventionId, request: Option<&str>) {
         self.reply_async(request, async move |peer| {
             let asked = peer.realtime.interventions.get(peer.app(), id).await?;
-            let is_side = [&asked.to, &asked.from].iter().any(|side| *side == peer.grant.peer.as_str());
+            let is_side = [&asked.to, &asked.from]
+                .iter()
+                .any(|side| *side == peer.grant.peer.as_str());
             if !is_side {
                 return Err(Problem::NoQuestion);
             }
@@ -293,9 +347,17 @@ impl Peer {
         });
     }
 
-    pub(super) fn answer_question(self: &Arc<Self>, id: InterventionId, answer: Json, request: Option<&str>) {
+    pub(super) fn answer_question(
+        self: &Arc<Self>,
+        id: InterventionId,
+        answer: Json,
+        request: Option<&str>,
+    ) {
         self.reply_async(request, async move |peer| {
-            peer.realtime.interventions.answer(peer.app(), id, &peer.grant.peer, answer).await?;
+            peer.realtime
+                .interventions
+                .answer(peer.app(), id, &peer.grant.peer, answer)
+                .await?;
             Ok(None)
         });
     }

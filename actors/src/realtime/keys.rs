@@ -69,7 +69,10 @@ impl Keys {
     pub async fn find(&self, id: AppKeyId) -> StoreResult<Option<KnownKey>> {
         let now_ms = self.context.environment.monotonic_ms();
         let is_recent = |at_ms| now_ms.saturating_sub(at_ms) < RECENT_MS;
-        let known = self.known.get(&id).and_then(|(at_ms, known)| is_recent(at_ms).then_some(known));
+        let known = self
+            .known
+            .get(&id)
+            .and_then(|(at_ms, known)| is_recent(at_ms).then_some(known));
         let known = known.filter(|known| !self.connections.has_ended(&known.principal()));
         if known.is_some() || self.unknown.get(&id).is_some_and(is_recent) {
             return Ok(known);
@@ -77,9 +80,11 @@ impl Keys {
         // Taken before the read, so that a concurrent revocation also closes the connection being opened.
         let as_of = self.connections.ends();
         let found = match self.context.store.app_key(id).await {
-            Ok((key, app)) if key.revoked_at.is_none() => {
-                Some(KnownKey { key: Arc::new(key), app: Arc::new(app), as_of })
-            }
+            Ok((key, app)) if key.revoked_at.is_none() => Some(KnownKey {
+                key: Arc::new(key),
+                app: Arc::new(app),
+                as_of,
+            }),
             Ok(_) | Err(StoreError::NotFound) => None,
             // Not cached, since a suspension can end.
             Err(StoreError::Suspended) => return Ok(None),

@@ -93,18 +93,34 @@ impl Member {
     /// Sets a separate member id and a channel alias. `shares` makes it a group member.
     pub fn also(mut self, id: u64, label: SmolStr, shares: bool) -> Self {
         let by = std::mem::replace(&mut self.id, id);
-        self.more = Some(Box::new(More { by, label: Some(label), shares, rest: None }));
+        self.more = Some(Box::new(More {
+            by,
+            label: Some(label),
+            shares,
+            rest: None,
+        }));
         self
     }
 
     /// Schedules a replay ahead of live messages. Does nothing for group members or during another replay.
     pub fn replay(&mut self, replay: Replay) {
         let by = self.id;
-        let more =
-            self.more.get_or_insert_with(|| Box::new(More { by, label: None, shares: false, rest: None }));
+        let more = self.more.get_or_insert_with(|| {
+            Box::new(More {
+                by,
+                label: None,
+                shares: false,
+                rest: None,
+            })
+        });
         if !more.shares && more.rest.is_none() {
             let waiting_to = Some(replay.up_to);
-            more.rest = Some(Rest { replay, waiting: Vec::new(), waiting_to, is_coming: false });
+            more.rest = Some(Rest {
+                replay,
+                waiting: Vec::new(),
+                waiting_to,
+                is_coming: false,
+            });
         }
     }
 
@@ -123,8 +139,9 @@ impl Member {
     pub fn missing(&mut self) -> Option<Replay> {
         let rest = self.rest()?;
         let is_much = || rest.waiting.iter().map(Bytes::len).sum::<usize>() > AT_ONCE_BYTES_MAX;
-        if let Some(waiting_to) =
-            rest.waiting_to.filter(|_| rest.replay.behind >= rest.replay.up_to && is_much())
+        if let Some(waiting_to) = rest
+            .waiting_to
+            .filter(|_| rest.replay.behind >= rest.replay.up_to && is_much())
         {
             rest.replay.up_to = waiting_to;
             rest.waiting.clear();
@@ -146,7 +163,9 @@ impl Member {
 
     /// Flushes buffered messages and switches to live delivery.
     pub fn go_live(&mut self) {
-        let Some(rest) = self.more.as_mut().and_then(|more| more.rest.take()) else { return };
+        let Some(rest) = self.more.as_mut().and_then(|more| more.rest.take()) else {
+            return;
+        };
         if self.label().is_none() {
             self.more = None;
         }
@@ -154,7 +173,9 @@ impl Member {
     }
 
     pub fn take_all(&mut self, waiting: Vec<Bytes>) {
-        let _is_there = waiting.into_iter().all(|frames| self.take(frames, None) == Outcome::Taken);
+        let _is_there = waiting
+            .into_iter()
+            .all(|frames| self.take(frames, None) == Outcome::Taken);
     }
 
     pub fn by(&self) -> u64 {
@@ -178,7 +199,9 @@ impl Member {
             waiting.iter().map(Bytes::len).sum::<usize>() + frames.len() <= WAITING_BYTES_MAX
         };
         if let Some(rest) = self.more.as_mut().and_then(|more| more.rest.as_mut()) {
-            let waiting_to = stored.filter(|_| rest.waiting_to.is_some()).map(|stored| stored.up_to);
+            let waiting_to = stored
+                .filter(|_| rest.waiting_to.is_some())
+                .map(|stored| stored.up_to);
             if fits(&rest.waiting) {
                 rest.waiting.push(frames);
                 rest.waiting_to = waiting_to;
@@ -205,7 +228,8 @@ impl Member {
                 return Outcome::Full;
             }
         }
-        self.peer.close(CloseCode::Overloaded, "the client is reading too slowly");
+        self.peer
+            .close(CloseCode::Overloaded, "the client is reading too slowly");
         Outcome::Gone
     }
 }

@@ -96,17 +96,38 @@ pub struct Realtime {
 impl Realtime {
     #[must_use]
     pub fn new(core: &Arc<Core>) -> Arc<Self> {
-        let Core { context, presence, connections, .. } = &**core;
+        let Core {
+            context,
+            presence,
+            connections,
+            ..
+        } = &**core;
         let queues = core.queues.clone();
         let nodes = Arc::new(Nodes::new(context.clone()));
         let keys = Arc::new(Keys::new(context, connections.clone()));
         let end_users = Arc::new(EndUsers::new(context, connections.clone(), keys.clone()));
-        let meters = Arc::new(Meters::new(context.clone(), connections.clone(), nodes.clone()));
+        let meters = Arc::new(Meters::new(
+            context.clone(),
+            connections.clone(),
+            nodes.clone(),
+        ));
         let directory = Arc::new(Directory::new(context.clone(), nodes.clone()));
-        let rooms = Arc::new(Rooms::new(context.clone(), presence.clone(), meters.clone()));
-        let patterns = Arc::new(Patterns::new(context.pubsub.clone(), meters.clone(), nodes.clone()));
+        let rooms = Arc::new(Rooms::new(
+            context.clone(),
+            presence.clone(),
+            meters.clone(),
+        ));
+        let patterns = Arc::new(Patterns::new(
+            context.pubsub.clone(),
+            meters.clone(),
+            nodes.clone(),
+        ));
         let groups = Groups::new(context.clone(), presence.clone(), rooms.clone());
-        let fanout = Arc::new(Fanout { pubsub: context.pubsub.clone(), patterns, groups });
+        let fanout = Arc::new(Fanout {
+            pubsub: context.pubsub.clone(),
+            patterns,
+            groups,
+        });
         Arc::new(Self {
             apps: Apps {
                 context: context.clone(),
@@ -132,7 +153,11 @@ impl Realtime {
                 nodes: nodes.clone(),
             },
             expiries: Expiries::default(),
-            positions: group_commit::start(PositionWriter(context.clone()), Bounds::NONE, &context.metrics),
+            positions: group_commit::start(
+                PositionWriter(context.clone()),
+                Bounds::NONE,
+                &context.metrics,
+            ),
             barrier: PresenceBarrier::new(presence.clone(), &nodes),
             context: context.clone(),
             core: core.clone(),
@@ -167,10 +192,13 @@ impl Realtime {
             NodeRequest::FlushPresence => self.core.presence.when_told(Box::new(move || reply(0))),
             NodeRequest::Remove(topic) => {
                 reply(
-                    peer_of_topic(&topic).map_or(0, |(app, peer)| self.directory.disconnect_here(app, peer)),
+                    peer_of_topic(&topic)
+                        .map_or(0, |(app, peer)| self.directory.disconnect_here(app, peer)),
                 );
             }
-            NodeRequest::CountPatterns(app, channel) => reply(self.fanout.patterns.count_here(app, &channel)),
+            NodeRequest::CountPatterns(app, channel) => {
+                reply(self.fanout.patterns.count_here(app, &channel))
+            }
             NodeRequest::Asked(app) => {
                 self.meters.of(app).questions.note();
                 reply(0);
@@ -196,12 +224,20 @@ impl Realtime {
 
 impl Listener for Weak<Realtime> {
     fn hear(&self, event: &str, payload: &Json) {
-        let Some(realtime) = self.upgrade() else { return };
+        let Some(realtime) = self.upgrade() else {
+            return;
+        };
         // A newer node may send events that this node cannot read.
         let _unreadable = match event {
-            REQUEST => payload.parse().map(|request| realtime.handle_request(request)),
-            REPLY => payload.parse().map(|reply| realtime.nodes.handle_reply(&reply)),
-            ROUTED => payload.parse().map(|routed| realtime.fanout.groups.handle_routed(routed)),
+            REQUEST => payload
+                .parse()
+                .map(|request| realtime.handle_request(request)),
+            REPLY => payload
+                .parse()
+                .map(|reply| realtime.nodes.handle_reply(&reply)),
+            ROUTED => payload
+                .parse()
+                .map(|routed| realtime.fanout.groups.handle_routed(routed)),
             _ => Ok(()),
         };
     }

@@ -75,12 +75,21 @@ pub(super) struct Nodes {
 
 impl Nodes {
     pub fn new(context: Arc<Context>) -> Self {
-        Self { context, numbers: AtomicU64::new(0), replies: Replies::new(), subscriptions: Mutex::default() }
+        Self {
+            context,
+            numbers: AtomicU64::new(0),
+            replies: Replies::new(),
+            subscriptions: Mutex::default(),
+        }
     }
 
     /// Subscribes to requests and replies from other nodes.
     pub async fn listen(&self, listener: Arc<dyn Listener>) {
-        for topic in [NODES, NEWER_NODES, &node_topic(&self.context.cluster.me().name)] {
+        for topic in [
+            NODES,
+            NEWER_NODES,
+            &node_topic(&self.context.cluster.me().name),
+        ] {
             let subscription = self.context.pubsub.listen(topic, 1, listener.clone()).await;
             self.subscriptions.lock().push(subscription);
         }
@@ -88,16 +97,36 @@ impl Nodes {
 
     /// Sends a request to the other nodes and returns the sum of their replies.
     pub async fn request(&self, what: NodeRequest) -> usize {
-        let Context { cluster, pubsub, .. } = &*self.context;
+        let Context {
+            cluster, pubsub, ..
+        } = &*self.context;
         let number = self.numbers.fetch_add(1, Ordering::Relaxed);
-        let topic = if matches!(what, NodeRequest::CountPatterns(..)) { NEWER_NODES } else { NODES };
-        let request = Json::of(&Envelope { number, from: cluster.me().name.as_str().into(), what });
+        let topic = if matches!(what, NodeRequest::CountPatterns(..)) {
+            NEWER_NODES
+        } else {
+            NODES
+        };
+        let request = Json::of(&Envelope {
+            number,
+            from: cluster.me().name.as_str().into(),
+            what,
+        });
         let send = || {
             let recipients = pubsub.publish_elsewhere(topic, REQUEST, &request);
-            let suspects = cluster.members().borrow().nodes.iter().filter(|member| member.suspect).count();
+            let suspects = cluster
+                .members()
+                .borrow()
+                .nodes
+                .iter()
+                .filter(|member| member.suspect)
+                .count();
             recipients.saturating_sub(suspects)
         };
-        self.replies.collect(number, REPLY_WITHIN, send).await.into_iter().sum()
+        self.replies
+            .collect(number, REPLY_WITHIN, send)
+            .await
+            .into_iter()
+            .sum()
     }
 
     pub fn handle_reply(&self, reply: &NodeReply) {
@@ -105,8 +134,13 @@ impl Nodes {
     }
 
     pub fn reply(&self, request: &Envelope, value: usize) {
-        let reply = Json::of(&NodeReply { number: request.number, value });
-        self.context.pubsub.publish_elsewhere(&node_topic(&request.from), REPLY, &reply);
+        let reply = Json::of(&NodeReply {
+            number: request.number,
+            value,
+        });
+        self.context
+            .pubsub
+            .publish_elsewhere(&node_topic(&request.from), REPLY, &reply);
     }
 }
 
@@ -115,7 +149,11 @@ pub(super) struct PresenceBarrier(Queue<Reply<()>>);
 
 impl PresenceBarrier {
     pub fn new(presence: Arc<Presence>, nodes: &Arc<Nodes>) -> Self {
-        Self(group_commit::start(Flush(presence, nodes.clone()), Bounds::NONE, &nodes.context.metrics))
+        Self(group_commit::start(
+            Flush(presence, nodes.clone()),
+            Bounds::NONE,
+            &nodes.context.metrics,
+        ))
     }
 
     /// Waits until earlier presence updates have been delivered on all nodes.

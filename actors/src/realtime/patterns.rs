@@ -44,10 +44,16 @@ struct PatternListener(Weak<Peer>);
 impl Listener for PatternListener {
     fn hear(&self, _event: &str, payload: &Json) {
         let Some(peer) = self.0.upgrade() else { return };
-        let Some(message) = Message::read(payload).filter(|message| message.by != peer.id) else { return };
-        let channel = message.channel.and_then(|channel| serde_json::from_str::<String>(channel.get()).ok());
+        let Some(message) = Message::read(payload).filter(|message| message.by != peer.id) else {
+            return;
+        };
+        let channel = message
+            .channel
+            .and_then(|channel| serde_json::from_str::<String>(channel.get()).ok());
         let Some(channel) = channel else { return };
-        let Some(with_metadata) = peer.channels.lock().wants(&channel) else { return };
+        let Some(with_metadata) = peer.channels.lock().wants(&channel) else {
+            return;
+        };
         let mut frame = Vec::with_capacity(message.data.get().len() + 128);
         message.write_frame(&mut frame, &channel, with_metadata);
         peer.broadcast(&encoder::text(&frame));
@@ -69,7 +75,12 @@ pub(super) struct Patterns {
 
 impl Patterns {
     pub fn new(pubsub: Arc<PubSub>, meters: Arc<Meters>, nodes: Arc<Nodes>) -> Self {
-        Self { pubsub, meters, nodes, listeners: AtomicUsize::new(0) }
+        Self {
+            pubsub,
+            meters,
+            nodes,
+            listeners: AtomicUsize::new(0),
+        }
     }
 
     /// Encodes the message only if somebody may listen, since few apps use patterns.
@@ -84,8 +95,14 @@ impl Patterns {
     pub async fn listen(self: &Arc<Self>, peer: &Arc<Peer>) -> Listening {
         self.listeners.fetch_add(1, Ordering::Release);
         let listener = Arc::new(PatternListener(Arc::downgrade(peer)));
-        let subscription = self.pubsub.listen(patterns_topic(peer.app()), peer.id, listener).await;
-        peer.meter.pattern_peers.lock().insert(peer.id, Arc::downgrade(peer));
+        let subscription = self
+            .pubsub
+            .listen(patterns_topic(peer.app()), peer.id, listener)
+            .await;
+        peer.meter
+            .pattern_peers
+            .lock()
+            .insert(peer.id, Arc::downgrade(peer));
         Listening {
             patterns: self.clone(),
             meter: peer.meter.clone(),
@@ -100,11 +117,21 @@ impl Patterns {
         if self.pubsub.wanted_by(&patterns_topic(app)).is_empty() {
             return here;
         }
-        here + self.nodes.request(NodeRequest::CountPatterns(app, channel.into())).await
+        here + self
+            .nodes
+            .request(NodeRequest::CountPatterns(app, channel.into()))
+            .await
     }
 
     pub fn count_here(&self, app: AppId, channel: &str) -> usize {
-        let peers: Vec<_> = self.meters.of(app).pattern_peers.lock().values().cloned().collect();
+        let peers: Vec<_> = self
+            .meters
+            .of(app)
+            .pattern_peers
+            .lock()
+            .values()
+            .cloned()
+            .collect();
         peers
             .iter()
             .filter_map(Weak::upgrade)

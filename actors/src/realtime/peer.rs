@@ -78,8 +78,21 @@ pub struct Admission {
 
 impl Peer {
     /// Registers a new connection and sends the welcome frame once all nodes know of it.
-    pub async fn start(realtime: Arc<Realtime>, admission: Admission, sink: Arc<Sink>) -> Arc<Self> {
-        let Admission { grant, as_of, owner, address, rate, place, principal, metadata } = admission;
+    pub async fn start(
+        realtime: Arc<Realtime>,
+        admission: Admission,
+        sink: Arc<Sink>,
+    ) -> Arc<Self> {
+        let Admission {
+            grant,
+            as_of,
+            owner,
+            address,
+            rate,
+            place,
+            principal,
+            metadata,
+        } = admission;
         let now_ms = realtime.context.environment.monotonic_ms();
         // 0 means no connection.
         let id = u64::from_be_bytes(realtime.context.environment.random()).max(1);
@@ -103,7 +116,12 @@ impl Peer {
         let greeted = Due::new(&peer);
         peer.register(as_of, owner, address).await;
         let now = peer.realtime.context.environment.now();
-        let welcome = frame::welcome(&peer.grant.peer, peer.grant.expires_at(), now, metadata.as_ref());
+        let welcome = frame::welcome(
+            &peer.grant.peer,
+            peer.grant.expires_at(),
+            now,
+            metadata.as_ref(),
+        );
         peer.write(welcome.as_bytes());
         drop(greeted);
         peer.send_open_questions();
@@ -119,9 +137,14 @@ impl Peer {
         realtime.directory.add(self);
         realtime.expiries.add(self);
         // The connection is registered under its key, so that revoking the key closes the connection.
-        let principal = Principal { address: Some(address), ..key_principal(&self.grant.key, owner, as_of) };
+        let principal = Principal {
+            address: Some(address),
+            ..key_principal(&self.grant.key, owner, as_of)
+        };
         let weak: Weak<dyn Connection> = self.myself.clone();
-        let _once = self.registered.set(self.realtime.core.connections.register(&principal, weak));
+        let _once = self
+            .registered
+            .set(self.realtime.core.connections.register(&principal, weak));
         if !self.realtime.context.cluster.is_alone() {
             realtime.directory.listen(self).await;
         }
@@ -138,7 +161,8 @@ impl Peer {
             return;
         }
         let now_ms = self.realtime.context.environment.monotonic_ms();
-        let Request { id, asked } = request::read(text, self.realtime.context.limits.json_depth_max);
+        let Request { id, asked } =
+            request::read(text, self.realtime.context.limits.json_depth_max);
         let is_free = match &asked {
             Ok(ClientRequest::Settle(delivery, _)) => self.is_free_answer(*delivery),
             Ok(ClientRequest::Answer { .. }) => self.take_free_reply(),
@@ -157,23 +181,32 @@ impl Peer {
                 self.write(frame::PONG);
                 ("ping", Ok(()))
             }
-            Ok(ClientRequest::Subscribe { channel, with_metadata, wishes }) => {
-                ("subscribe", self.subscribe(channel.into(), with_metadata, wishes, id))
-            }
+            Ok(ClientRequest::Subscribe {
+                channel,
+                with_metadata,
+                wishes,
+            }) => (
+                "subscribe",
+                self.subscribe(channel.into(), with_metadata, wishes, id),
+            ),
             Ok(ClientRequest::Unsubscribe { channel }) => {
                 self.unsubscribe(&channel);
                 self.acknowledge(id);
                 ("unsubscribe", Ok(()))
             }
-            Ok(ClientRequest::Publish { channel, data, key }) => {
-                ("publish", self.publish(&channel, &Json::from_raw(data), key.as_deref(), id))
-            }
+            Ok(ClientRequest::Publish { channel, data, key }) => (
+                "publish",
+                self.publish(&channel, &Json::from_raw(data), key.as_deref(), id),
+            ),
             Ok(ClientRequest::Ask(question)) => ("intervention", self.ask_person(*question, id)),
             Ok(ClientRequest::Look(question)) => {
                 self.look_at_question(question, id);
                 ("intervention", Ok(()))
             }
-            Ok(ClientRequest::Answer { id: question, answer }) => {
+            Ok(ClientRequest::Answer {
+                id: question,
+                answer,
+            }) => {
                 self.answer_question(question, Json::from_raw(answer), id);
                 ("intervention_reply", Ok(()))
             }
@@ -181,10 +214,17 @@ impl Peer {
                 self.settle(delivery, act, id);
                 ("delivery", Ok(()))
             }
-            Ok(ClientRequest::Send { to, data }) => ("send", self.send(&to, &Json::from_raw(data), id)),
+            Ok(ClientRequest::Send { to, data }) => {
+                ("send", self.send(&to, &Json::from_raw(data), id))
+            }
             Err(problem) => ("refused", Err(problem)),
         };
-        self.realtime.context.metrics.messages_received.get_or_create(&[("kind", kind)]).inc();
+        self.realtime
+            .context
+            .metrics
+            .messages_received
+            .get_or_create(&[("kind", kind)])
+            .inc();
         if let Err(problem) = done {
             self.refuse(problem, id);
         }
@@ -195,7 +235,12 @@ impl Peer {
     }
 
     fn outgoing<'a>(&'a self, data: &'a Json) -> PeerMessage<'a> {
-        PeerMessage { by: self.id, from: &self.grant.peer, metadata: self.grant.metadata(), data }
+        PeerMessage {
+            by: self.id,
+            from: &self.grant.peer,
+            metadata: self.grant.metadata(),
+            data,
+        }
     }
 
     /// Publishes and replies. On a channel with history, the reply waits until the message is stored.
@@ -226,8 +271,17 @@ impl Peer {
                 (None, ..) => {}
             }
         };
-        let publish = Publish { grant: &self.grant, name, message: self.outgoing(data), key };
-        if self.realtime.publisher.publish(&self.meter, publish, later)? {
+        let publish = Publish {
+            grant: &self.grant,
+            name,
+            message: self.outgoing(data),
+            key,
+        };
+        if self
+            .realtime
+            .publisher
+            .publish(&self.meter, publish, later)?
+        {
             self.acknowledge(request);
         }
         Ok(())
@@ -237,13 +291,17 @@ impl Peer {
         self.grant.may(Action::Send)?;
         self.meter.check()?;
         let message = self.outgoing(data).encode(None);
-        let message = request.map(|request| frame::with_request(&message, request)).unwrap_or(message);
+        let message = request
+            .map(|request| frame::with_request(&message, request))
+            .unwrap_or(message);
         if self.realtime.directory.send(self.app(), to, &message) {
             self.meter.count();
             self.acknowledge(request);
         } else {
             // The recipient may be an agent that is offline or uses another protocol.
-            let agent = agent_of(to).filter(|_| self.meter.is_bound()).ok_or(Problem::PeerNotFound)?;
+            let agent = agent_of(to)
+                .filter(|_| self.meter.is_bound())
+                .ok_or(Problem::PeerNotFound)?;
             self.write_to_agent(agent, data, request)?;
         }
         Ok(())
@@ -264,13 +322,19 @@ impl Peer {
     pub(super) fn write_direct(&self, frame: &Bytes) {
         // Under the lock, so that nothing overtakes held frames.
         let mut channels = self.channels.lock();
-        channels.hold(frame).iter().for_each(|frame| self.broadcast(frame));
+        channels
+            .hold(frame)
+            .iter()
+            .for_each(|frame| self.broadcast(frame));
     }
 
     /// Closes the connection because its token is about to expire.
     pub(super) fn expire(&self) {
         self.save_positions(|peer| {
-            peer.close(CloseCode::TokenExpired, "the token is about to expire. Reconnect with a new token")
+            peer.close(
+                CloseCode::TokenExpired,
+                "the token is about to expire. Reconnect with a new token",
+            )
         });
     }
 
@@ -293,7 +357,13 @@ impl Drop for Peer {
 
 impl Connection for Peer {
     fn describe(&self) -> Description {
-        let topics = self.channels.lock().list.iter().map(|subscribed| subscribed.name.to_string()).collect();
+        let topics = self
+            .channels
+            .lock()
+            .list
+            .iter()
+            .map(|subscribed| subscribed.name.to_string())
+            .collect();
         Description {
             protocol: "v1",
             app: Some(self.app()),
@@ -324,7 +394,11 @@ impl Connection for Peer {
     }
 
     fn end_if_idle(&self, now_ms: u64) {
-        if self.life.is_idle(&self.sink, now_ms, self.realtime.context.limits.socket_idle_timeout_ms) {
+        if self.life.is_idle(
+            &self.sink,
+            now_ms,
+            self.realtime.context.limits.socket_idle_timeout_ms,
+        ) {
             self.close(CloseCode::ProtocolError, "idle timeout");
         }
     }
@@ -356,7 +430,8 @@ impl SocketHandler for Peer {
     }
 
     fn heard(&self) {
-        self.life.heard(self.realtime.context.environment.monotonic_ms());
+        self.life
+            .heard(self.realtime.context.environment.monotonic_ms());
         self.inner_sockets().for_each(|socket| socket.heard());
     }
 
@@ -377,7 +452,10 @@ impl SocketHandler for Peer {
     }
 
     fn finish(&self) {
-        self.realtime.context.metrics.count_close(self.sink.close_code());
+        self.realtime
+            .context
+            .metrics
+            .count_close(self.sink.close_code());
         self.is_over.store(true, Ordering::Relaxed);
         self.sink.kill();
         let realtime = &self.realtime;

@@ -73,7 +73,12 @@ impl Publisher {
     pub(super) fn publish<F: FnOnce(Outcome) + Send + 'static>(
         &self,
         meter: &Arc<Meter>,
-        Publish { grant, name, message, key }: Publish<'_>,
+        Publish {
+            grant,
+            name,
+            message,
+            key,
+        }: Publish<'_>,
         later: impl FnOnce() -> F,
     ) -> Result<bool, Problem> {
         check_channel(name)?;
@@ -101,8 +106,13 @@ impl Publisher {
             return Err(Problem::NotEnabled);
         }
         let encoded = message.encode(None);
-        let copies =
-            if groups { self.queues.groups.copies(app, channel, || encoded.clone())? } else { Vec::new() };
+        let copies = if groups {
+            self.queues
+                .groups
+                .copies(app, channel, || encoded.clone())?
+        } else {
+            Vec::new()
+        };
         if let rows @ 1.. = copies.len() + usize::from(history.is_some()) {
             meter.admit(&self.quotas, rows * (ROW_BYTES + encoded.as_bytes().len()))?;
         }
@@ -119,18 +129,23 @@ impl Publisher {
                 said: encoded,
                 copies,
             };
-            self.history.store(publication, channel.into(), groups, |stored| answer(stored.map(Some)))?;
+            self.history
+                .store(publication, channel.into(), groups, |stored| {
+                    answer(stored.map(Some))
+                })?;
             return Ok(false);
         }
-        self.fanout.send(app, channel, groups, encoded, || message.encode(Some(channel)));
+        self.fanout.send(app, channel, groups, encoded, || {
+            message.encode(Some(channel))
+        });
         if copies.is_empty() {
             meter.count();
             return Ok(true);
         }
         let answer = later();
-        self.queues
-            .groups
-            .queue(app, copies, move |queued| answer(queued.map(|()| None).or(Err(Problem::BackendError))));
+        self.queues.groups.queue(app, copies, move |queued| {
+            answer(queued.map(|()| None).or(Err(Problem::BackendError)))
+        });
         Ok(false)
     }
 
@@ -144,12 +159,24 @@ impl Publisher {
         let (channel, _) = meter.resolve(publish.name)?;
         let subscribed = self.rooms.count_subscribers(app, channel);
         let (sender, outcome) = oneshot::channel();
-        let is_done =
-            self.publish(meter, publish, || move |outcome| sender.send(outcome).unwrap_or_default())?;
-        let stored = if is_done { None } else { outcome.await.map_err(|_| Problem::InternalError)?? };
+        let is_done = self.publish(meter, publish, || {
+            move |outcome| sender.send(outcome).unwrap_or_default()
+        })?;
+        let stored = if is_done {
+            None
+        } else {
+            outcome.await.map_err(|_| Problem::InternalError)??
+        };
         let is_new = matches!(stored, None | Some(Stored::New(_)));
         let patterns = &self.fanout.patterns;
-        Ok((stored, if is_new { subscribed + patterns.count_subscribers(app, channel).await } else { 0 }))
+        Ok((
+            stored,
+            if is_new {
+                subscribed + patterns.count_subscribers(app, channel).await
+            } else {
+                0
+            },
+        ))
     }
 }
 
@@ -162,7 +189,14 @@ pub(super) struct Fanout {
 
 impl Fanout {
     /// `named` encodes the message with its channel's name.
-    pub fn send(&self, app: AppId, channel: &str, groups: bool, message: Json, named: impl FnOnce() -> Json) {
+    pub fn send(
+        &self,
+        app: AppId,
+        channel: &str,
+        groups: bool,
+        message: Json,
+        named: impl FnOnce() -> Json,
+    ) {
         self.patterns.publish(app, named);
         let topic = channel_topic(app, channel);
         if groups {

@@ -40,11 +40,18 @@ pub(super) struct ChannelPosition {
 
 /// Returns the seq after which replay starts on a channel at `position`, and whether the whole requested range is
 /// available.
-pub(super) fn replay_start(from: Option<Start>, position: u64, span: ChannelSpan) -> (u64, Option<bool>) {
+pub(super) fn replay_start(
+    from: Option<Start>,
+    position: u64,
+    span: ChannelSpan,
+) -> (u64, Option<bool>) {
     let oldest = span.begins_behind();
     match from {
         None => (position, None),
-        Some(Start::Last(count)) => (position.saturating_sub(count).max(oldest).min(position), None),
+        Some(Start::Last(count)) => (
+            position.saturating_sub(count).max(oldest).min(position),
+            None,
+        ),
         // The seq is from another channel, or from one that has since been deleted.
         Some(Start::Since(seq)) if seq > position => (position, Some(false)),
         Some(Start::Since(seq)) => (seq.max(oldest).min(position), Some(seq >= oldest)),
@@ -83,16 +90,30 @@ impl Room {
     ) -> Option<ChannelPosition> {
         let mut inner = self.inner.lock();
         let Some(span) = span else {
-            member.into_iter().for_each(|member| self.admit(&mut inner, member));
-            return from.is_some().then_some(ChannelPosition { seq: 0, recovered: Some(false) });
+            member
+                .into_iter()
+                .for_each(|member| self.admit(&mut inner, member));
+            return from.is_some().then_some(ChannelPosition {
+                seq: 0,
+                recovered: Some(false),
+            });
         };
-        let position = inner.order.as_ref().map_or(span.last, |order| order.position());
+        let position = inner
+            .order
+            .as_ref()
+            .map_or(span.last, |order| order.position());
         let (behind, recovered) = replay_start(from, position, span);
         if let Some(mut member) = member {
-            member.replay(Replay { behind, up_to: position });
+            member.replay(Replay {
+                behind,
+                up_to: position,
+            });
             self.admit(&mut inner, member);
         }
-        Some(ChannelPosition { seq: position, recovered })
+        Some(ChannelPosition {
+            seq: position,
+            recovered,
+        })
     }
 
     /// Schedules a replay for an existing subscriber.
@@ -104,13 +125,24 @@ impl Room {
     ) -> StoreResult<Option<ChannelPosition>> {
         let span = self.history().span(retention).await?;
         let mut inner = self.inner.lock();
-        let position = inner.order.as_ref().map_or(span.last, |order| order.position());
-        let Some(member) = inner.members.get_mut(id) else { return Ok(None) };
+        let position = inner
+            .order
+            .as_ref()
+            .map_or(span.last, |order| order.position());
+        let Some(member) = inner.members.get_mut(id) else {
+            return Ok(None);
+        };
         let (behind, recovered) = replay_start(from, position, span);
         if from.is_some() {
-            member.replay(Replay { behind, up_to: position });
+            member.replay(Replay {
+                behind,
+                up_to: position,
+            });
         }
-        Ok(Some(ChannelPosition { seq: position, recovered }))
+        Ok(Some(ChannelPosition {
+            seq: position,
+            recovered,
+        }))
     }
 
     /// Reads and delivers the messages this node missed, through seq `up_to`.
@@ -141,7 +173,9 @@ impl Room {
 
     /// Fills gaps from the store if the messages do not arrive within `GAP_WAIT`.
     pub(super) fn fill_gaps(&self) {
-        let Some(room) = self.myself.upgrade() else { return };
+        let Some(room) = self.myself.upgrade() else {
+            return;
+        };
         span::spawn(async move {
             tokio::time::sleep(GAP_WAIT).await;
             loop {
@@ -162,9 +196,16 @@ impl Room {
 
     /// Sends a subscriber its requested history, then the messages buffered meanwhile.
     pub(super) fn replay(&self, id: u64) {
-        let Some(room) = self.myself.upgrade() else { return };
+        let Some(room) = self.myself.upgrade() else {
+            return;
+        };
         span::spawn(async move {
-            let is_new = room.inner.lock().members.get_mut(id).and_then(Member::begin_reading);
+            let is_new = room
+                .inner
+                .lock()
+                .members
+                .get_mut(id)
+                .and_then(Member::begin_reading);
             if is_new.is_none() {
                 return;
             }
@@ -172,7 +213,9 @@ impl Room {
             loop {
                 let (sink, Replay { behind, up_to }) = {
                     let mut inner = room.inner.lock();
-                    let Some(member) = inner.members.get_mut(id) else { return };
+                    let Some(member) = inner.members.get_mut(id) else {
+                        return;
+                    };
                     match member.missing() {
                         Some(replay) => (member.sink.clone(), replay),
                         None => return member.go_live(),
@@ -182,15 +225,22 @@ impl Room {
                     Ok(read) => read,
                     Err(error) => {
                         tracing::warn!(%error, "cannot read a channel's history");
-                        return sink.close(CloseCode::Disconnected, "the store is unavailable. Retry later");
+                        return sink.close(
+                            CloseCode::Disconnected,
+                            "the store is unavailable. Retry later",
+                        );
                     }
                 };
                 let last = read.last().map_or(up_to, |(seq, _)| *seq);
                 let frames = {
                     let mut inner = room.inner.lock();
-                    let Some(member) = inner.members.get_mut(id) else { return };
-                    let messages =
-                        read.iter().filter_map(|(_, message)| Message::read(message)).collect::<Vec<_>>();
+                    let Some(member) = inner.members.get_mut(id) else {
+                        return;
+                    };
+                    let messages = read
+                        .iter()
+                        .filter_map(|(_, message)| Message::read(message))
+                        .collect::<Vec<_>>();
                     room.encode_for(member, &messages)
                 };
                 loop {
@@ -207,11 +257,15 @@ impl Room {
     /// Writes and advances under one lock, so that a subscriber's position is exact whenever it leaves.
     fn write_replayed(&self, id: u64, frames: &Bytes, last: u64) -> Outcome {
         let mut inner = self.inner.lock();
-        let Some(member) = inner.members.get_mut(id) else { return Outcome::Gone };
+        let Some(member) = inner.members.get_mut(id) else {
+            return Outcome::Gone;
+        };
         let outcome = if frames.is_empty() {
             Outcome::Taken
         } else {
-            member.sink.write(Class::Stream, std::slice::from_ref(frames))
+            member
+                .sink
+                .write(Class::Stream, std::slice::from_ref(frames))
         };
         if outcome == Outcome::Taken {
             member.advance_replay(last);
@@ -242,8 +296,15 @@ mod tests {
             (Some(Start::Last(100)), 10, (3, None)),
             (Some(Start::Last(0)), 10, (10, None)),
         ] {
-            assert_eq!(replay_start(from, position, span), want, "{from:?} at {position}");
+            assert_eq!(
+                replay_start(from, position, span),
+                want,
+                "{from:?} at {position}"
+            );
         }
-        assert_eq!(replay_start(Some(Start::Since(0)), 0, ChannelSpan::default()), (0, Some(true)));
+        assert_eq!(
+            replay_start(Some(Start::Since(0)), 0, ChannelSpan::default()),
+            (0, Some(true))
+        );
     }
 }

@@ -30,29 +30,51 @@ impl Peer {
             Some(Start::Since(seq)) => format!("since={seq}"),
             Some(Start::Last(count)) => format!("last={count}"),
         };
-        id_of(&[self.app().as_bytes(), self.grant.peer.as_bytes(), name.as_bytes(), from.as_bytes()])
+        id_of(&[
+            self.app().as_bytes(),
+            self.grant.peer.as_bytes(),
+            name.as_bytes(),
+            from.as_bytes(),
+        ])
     }
 
     /// A subscription's start: where an equal subscription stopped, or else `from`.
-    pub(super) async fn start_of(&self, name: &str, from: Option<Start>) -> StoreResult<Option<Start>> {
+    pub(super) async fn start_of(
+        &self,
+        name: &str,
+        from: Option<Start>,
+    ) -> StoreResult<Option<Start>> {
         let context = &self.realtime.context;
-        let saved =
-            context.store.take_position(self.subscription_key(name, from), context.environment.now()).await?;
+        let saved = context
+            .store
+            .take_position(self.subscription_key(name, from), context.environment.now())
+            .await?;
         Ok(saved.map(Start::Since).or(from))
     }
 
     /// Ends the connection's subscriptions, stores their positions, and then calls `close`.
     pub(super) fn save_positions(&self, close: impl FnOnce(&Self) + Send + 'static) {
-        let Some(peer) = self.myself.upgrade().filter(|_| self.stop_reading()) else { return };
+        let Some(peer) = self.myself.upgrade().filter(|_| self.stop_reading()) else {
+            return;
+        };
         let ends_at = self.realtime.context.environment.now().plus_ms(LIFETIME_MS);
         let positions = self.leave_rooms().into_iter().chain(self.leave_streams());
-        let positions: Vec<_> =
-            positions.map(|(key, seq)| SavedPosition { key, connection: self.id, seq, ends_at }).collect();
+        let positions: Vec<_> = positions
+            .map(|(key, seq)| SavedPosition {
+                key,
+                connection: self.id,
+                seq,
+                ends_at,
+            })
+            .collect();
         if positions.is_empty() {
             return close(self);
         }
         let (reply, saved) = Reply::channel();
-        let _unbounded = self.realtime.positions.try_submit(Weight::row(0), (positions, reply));
+        let _unbounded = self
+            .realtime
+            .positions
+            .try_submit(Weight::row(0), (positions, reply));
         runtime::spawn(async move {
             let _late = tokio::time::timeout(SAVE_WITHIN, saved).await;
             close(&peer);

@@ -94,7 +94,11 @@ impl Room {
         let listen = async || {
             let listener = Arc::new(TopicListener(self.myself.clone()));
             let id = u64::from_be_bytes(self.rooms.context.environment.random());
-            self.rooms.context.pubsub.listen(self.topic.clone(), id, listener).await
+            self.rooms
+                .context
+                .pubsub
+                .listen(self.topic.clone(), id, listener)
+                .await
         };
         self.subscription.get_or_init(listen).await;
     }
@@ -104,11 +108,18 @@ impl Room {
         let track = |member: &mut Member| {
             let key = member.peer_id().clone();
             let entry = member.peer.grant.entry();
-            member.tracked = Some(Box::new(self.rooms.presence.track(self.topic.clone(), key, shown(entry))));
+            member.tracked = Some(Box::new(self.rooms.presence.track(
+                self.topic.clone(),
+                key,
+                shown(entry),
+            )));
         };
         if member.sees_others && inner.observing.is_none() {
-            let mut untracked: Vec<_> =
-                inner.members.iter_mut().filter(|member| member.tracked.is_none()).collect();
+            let mut untracked: Vec<_> = inner
+                .members
+                .iter_mut()
+                .filter(|member| member.tracked.is_none())
+                .collect();
             // Presence shows a peer as its oldest subscription describes it.
             untracked.sort_unstable_by_key(|member| member.number);
             untracked.into_iter().for_each(track);
@@ -143,9 +154,17 @@ impl Room {
     }
 
     fn handle_published(&self, events: &[(Cow<'static, str>, Json)]) {
-        let messages: Vec<_> = events.iter().filter_map(|(_, payload)| Message::read(payload)).collect();
+        let messages: Vec<_> = events
+            .iter()
+            .filter_map(|(_, payload)| Message::read(payload))
+            .collect();
         let mut inner = self.inner.lock();
-        let Inner { members, order, is_filling, .. } = &mut *inner;
+        let Inner {
+            members,
+            order,
+            is_filling,
+            ..
+        } = &mut *inner;
         let Some(first) = messages.iter().find_map(|message| message.kept) else {
             return self.write_to_members(members, &messages);
         };
@@ -178,9 +197,16 @@ impl Room {
         if messages.is_empty() {
             return;
         }
-        let seqs = || messages.iter().map(|message| message.kept.map(|kept| kept.seq));
+        let seqs = || {
+            messages
+                .iter()
+                .map(|message| message.kept.map(|kept| kept.seq))
+        };
         let kept = seqs().min().flatten().zip(seqs().max().flatten());
-        let kept = kept.map(|(first, last)| Replay { behind: first - 1, up_to: last });
+        let kept = kept.map(|(first, last)| Replay {
+            behind: first - 1,
+            up_to: last,
+        });
         let mut forms: [Option<Bytes>; 2] = [None, None];
         let delivered = &self.rooms.context.metrics.delivered;
         let write = |member: &mut Member| {
@@ -193,11 +219,16 @@ impl Room {
             let frames = if own == 0 && member.label().is_none() {
                 let with_metadata = member.with_metadata;
                 let form = &mut forms[usize::from(with_metadata)];
-                form.get_or_insert_with(|| self.encode(messages, with_metadata, 0, &self.channel)).clone()
+                form.get_or_insert_with(|| self.encode(messages, with_metadata, 0, &self.channel))
+                    .clone()
             } else {
                 self.encode_for(member, messages)
             };
-            let outcome = if frames.is_empty() { Outcome::Taken } else { member.take(frames, kept) };
+            let outcome = if frames.is_empty() {
+                Outcome::Taken
+            } else {
+                member.take(frames, kept)
+            };
             match outcome {
                 Outcome::Taken => {
                     delivered.inc_by((messages.len() - own) as u64);
@@ -212,9 +243,13 @@ impl Room {
 
     /// Offers a message to a group member. Returns whether it was accepted.
     pub fn offer(&self, id: u64, message: &Json) -> bool {
-        let Some(message) = Message::read(message) else { return false };
+        let Some(message) = Message::read(message) else {
+            return false;
+        };
         let mut inner = self.inner.lock();
-        let Some(member) = inner.members.get_mut(id) else { return false };
+        let Some(member) = inner.members.get_mut(id) else {
+            return false;
+        };
         let frames = self.encode_for(member, &[message]);
         match &mut member.state {
             State::New(waiting) => {
@@ -231,14 +266,28 @@ impl Room {
 
     /// Encodes messages for a subscriber, omitting its own.
     pub(super) fn encode_for(&self, member: &Member, messages: &[Message<'_>]) -> Bytes {
-        self.encode(messages, member.with_metadata, member.by(), member.label().unwrap_or(&self.channel))
+        self.encode(
+            messages,
+            member.with_metadata,
+            member.by(),
+            member.label().unwrap_or(&self.channel),
+        )
     }
 
     /// Encodes messages as frames, omitting those from connection `but_by` (0 omits none).
-    fn encode(&self, messages: &[Message<'_>], with_metadata: bool, but_by: u64, channel: &str) -> Bytes {
+    fn encode(
+        &self,
+        messages: &[Message<'_>],
+        with_metadata: bool,
+        but_by: u64,
+        channel: &str,
+    ) -> Bytes {
         let mut out = Vec::new();
         let mut text = Vec::new();
-        for message in messages.iter().filter(|message| but_by == 0 || message.by != but_by) {
+        for message in messages
+            .iter()
+            .filter(|message| but_by == 0 || message.by != but_by)
+        {
             text.clear();
             message.write_frame(&mut text, channel, with_metadata);
             push_header(&mut out, Opcode::Text, text.len());
@@ -257,9 +306,17 @@ impl Room {
             if news.is_empty() {
                 return;
             }
-            let names = || news.joined.iter().chain(&news.left).map(|(peer, _)| peer.clone());
+            let names = || {
+                news.joined
+                    .iter()
+                    .chain(&news.left)
+                    .map(|(peer, _)| peer.clone())
+            };
             let frames_to = |peer: &str, channel: &str| -> Vec<Bytes> {
-                news.frames(channel, peer).iter().map(|frame| encoder::text(frame)).collect()
+                news.frames(channel, peer)
+                    .iter()
+                    .map(|frame| encoder::text(frame))
+                    .collect()
             };
             let mut common = None;
             members.retain_mut(|member| {
@@ -290,7 +347,8 @@ impl Room {
                 }
             });
         }
-        full.into_iter().for_each(|(id, sink)| self.when_drained(&sink, id, Self::catch_up));
+        full.into_iter()
+            .for_each(|(id, sink)| self.when_drained(&sink, id, Self::catch_up));
     }
 
     /// Calls `then` once the subscriber's sink has drained. Must not be called under the room's lock.
@@ -308,8 +366,12 @@ impl Room {
     fn catch_up(&self, id: u64) {
         let mut inner = self.inner.lock();
         let Inner { peers, members, .. } = &mut *inner;
-        let Some(member) = members.get_mut(id) else { return };
-        let State::Behind(changed) = &member.state else { return };
+        let Some(member) = members.get_mut(id) else {
+            return;
+        };
+        let State::Behind(changed) = &member.state else {
+            return;
+        };
         let mut news = News::default();
         for peer in changed {
             match peers.get(peer) {
@@ -331,11 +393,18 @@ impl Room {
     pub fn send_backlog(&self, id: u64) {
         let mut inner = self.inner.lock();
         let Inner { peers, members, .. } = &mut *inner;
-        let Some(member) = members.get_mut(id) else { return };
+        let Some(member) = members.get_mut(id) else {
+            return;
+        };
         if member.sees_others {
-            let mut parts = peers.snapshot(member.label().unwrap_or(&self.channel), member.peer_id());
+            let mut parts =
+                peers.snapshot(member.label().unwrap_or(&self.channel), member.peer_id());
             let mut header = Vec::with_capacity(encoder::HEADER_BYTES_MAX);
-            push_header(&mut header, Opcode::Text, parts.iter().map(Bytes::len).sum());
+            push_header(
+                &mut header,
+                Opcode::Text,
+                parts.iter().map(Bytes::len).sum(),
+            );
             parts.insert(0, header.into());
             if member.sink.write(Class::Snapshot, &parts) == Outcome::Full {
                 let sink = member.sink.clone();
@@ -359,13 +428,20 @@ impl Room {
 /// A presence entry without facts: no view filters peers.
 pub(super) fn shown(fields: Json) -> PublicMeta {
     static NO_FACTS: LazyLock<Arc<Facts>> = LazyLock::new(Arc::default);
-    PublicMeta { fields, facts: NO_FACTS.clone() }
+    PublicMeta {
+        fields,
+        facts: NO_FACTS.clone(),
+    }
 }
 
 /// Writes frames one after another, until the connection is full.
 fn write_all(sink: &Arc<Sink>, frames: &[Bytes]) -> Outcome {
-    let mut outcomes = frames.iter().map(|frame| sink.write(Class::Broadcast, std::slice::from_ref(frame)));
-    outcomes.find(|outcome| *outcome != Outcome::Taken).unwrap_or(Outcome::Taken)
+    let mut outcomes = frames
+        .iter()
+        .map(|frame| sink.write(Class::Broadcast, std::slice::from_ref(frame)));
+    outcomes
+        .find(|outcome| *outcome != Outcome::Taken)
+        .unwrap_or(Outcome::Taken)
 }
 
 impl Drop for Room {

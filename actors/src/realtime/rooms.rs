@@ -32,8 +32,9 @@ pub(super) fn channel_topic(app: AppId, channel: &str) -> SmolStr {
     if channel.len() <= NAME_BYTES_MAX {
         return smol_str::format_smolstr!("v1:{app}/{channel}");
     }
-    let hash =
-        hash(&[channel.as_bytes()]).iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}"));
+    let hash = hash(&[channel.as_bytes()])
+        .iter()
+        .fold(String::new(), |text, byte| text + &format!("{byte:02x}"));
     smol_str::format_smolstr!("v1-long:{app}/{hash}")
 }
 
@@ -80,7 +81,10 @@ impl Rooms {
     pub(super) fn forget(&self, topic: &SmolStr) {
         let mut rooms = self.by_topic.lock();
         // A new room may have replaced it.
-        if rooms.get(topic).is_some_and(|room| room.strong_count() == 0) {
+        if rooms
+            .get(topic)
+            .is_some_and(|room| room.strong_count() == 0)
+        {
             rooms.remove(topic);
         }
     }
@@ -95,7 +99,11 @@ impl Rooms {
     pub(crate) fn channels_here(&self, wanted: impl Fn(AppId) -> bool) -> Vec<ChannelRow> {
         let rows = self.all().filter(|room| wanted(room.app)).map(|room| {
             let subscribers = room.inner.lock().members.len();
-            ChannelRow { app_id: room.app, name: room.channel.to_string(), subscribers }
+            ChannelRow {
+                app_id: room.app,
+                name: room.channel.to_string(),
+                subscribers,
+            }
         });
         rows.filter(|row| row.subscribers > 0).collect()
     }
@@ -109,13 +117,29 @@ impl Rooms {
     ) -> BTreeMap<SmolStr, Json> {
         let topic = channel_topic(app, channel);
         if !self.context.cluster.is_alone() {
-            return self.entries_of_all_nodes(topic, barrier).await.into_iter().rev().collect();
+            return self
+                .entries_of_all_nodes(topic, barrier)
+                .await
+                .into_iter()
+                .rev()
+                .collect();
         }
-        let Some(room) = self.get(&topic) else { return BTreeMap::new() };
-        let mut members: Vec<_> =
-            room.inner.lock().members.iter().map(|member| (member.number, member.peer.clone())).collect();
+        let Some(room) = self.get(&topic) else {
+            return BTreeMap::new();
+        };
+        let mut members: Vec<_> = room
+            .inner
+            .lock()
+            .members
+            .iter()
+            .map(|member| (member.number, member.peer.clone()))
+            .collect();
         members.sort_unstable_by_key(|(number, _)| *number);
-        members.iter().rev().map(|(_, peer)| (peer.grant.peer.clone(), peer.grant.entry())).collect()
+        members
+            .iter()
+            .rev()
+            .map(|(_, peer)| (peer.grant.peer.clone(), peer.grant.entry()))
+            .collect()
     }
 
     async fn entries_of_all_nodes(
@@ -152,7 +176,8 @@ impl Rooms {
         if !self.context.cluster.is_alone() {
             return self.presence.count(&topic);
         }
-        self.get(&topic).map_or(0, |room| room.inner.lock().members.len())
+        self.get(&topic)
+            .map_or(0, |room| room.inner.lock().members.len())
     }
 
     /// Called when publications between nodes may have been lost: rooms with history catch up from the store.
@@ -176,7 +201,8 @@ impl Rooms {
     async fn catch_up(&self) -> StoreResult<()> {
         for room in self.all() {
             if let Some(retention) = self.meters.of(room.app).features(&room.channel).history {
-                room.read_up_to(room.history().span(retention).await?.last).await?;
+                room.read_up_to(room.history().span(retention).await?.last)
+                    .await?;
             }
         }
         Ok(())

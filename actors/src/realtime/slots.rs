@@ -36,7 +36,8 @@ pub(super) struct Slots {
 
 impl Slots {
     pub fn set(&self, slots: usize) {
-        self.worker.set_slots(slots, WorkSource::of_group(self.lane));
+        self.worker
+            .set_slots(slots, WorkSource::of_group(self.lane));
     }
 
     pub fn caller(&self) -> (Caller, Lane) {
@@ -55,11 +56,19 @@ impl Peer {
         self: &Arc<Self>,
         asked: &SubscribeRequest,
     ) -> Result<Option<Slots>, Problem> {
-        let Some(group) = asked.options.group.clone().filter(|_| asked.options.slots.is_some()) else {
+        let Some(group) = asked
+            .options
+            .group
+            .clone()
+            .filter(|_| asked.options.slots.is_some())
+        else {
             return Ok(None);
         };
         let queues = &self.realtime.queues;
-        let lane = queues.groups.use_group(self.app(), &asked.channel, &group).await?;
+        let lane = queues
+            .groups
+            .use_group(self.app(), &asked.channel, &group)
+            .await?;
         let (worker, mut events) = queues.workers.register(self.as_worker());
         let peer = self.clone();
         let asked = asked.clone();
@@ -70,19 +79,33 @@ impl Peer {
                     Ok(None) => return,
                     Ok(Some(WorkerEvent::Revoked(..))) | Err(_) => {}
                 }
-                let _next_time =
-                    peer.realtime.queues.groups.use_group(peer.app(), &asked.channel, &group).await;
+                let _next_time = peer
+                    .realtime
+                    .queues
+                    .groups
+                    .use_group(peer.app(), &asked.channel, &group)
+                    .await;
             }
         });
         Ok(Some(Slots { worker, lane }))
     }
 
     async fn deliver(&self, asked: &SubscribeRequest, job: &Job) {
-        let Subject::Message(message) = &job.subject else { return };
-        let Some(message) = Message::read(message) else { return };
+        let Subject::Message(message) = &job.subject else {
+            return;
+        };
+        let Some(message) = Message::read(message) else {
+            return;
+        };
         let mut frame = Vec::new();
         message.write_frame(&mut frame, &asked.label, asked.with_metadata);
-        add_delivery(&mut frame, Delivery { id: job.id, attempt: job.work.attempt });
+        add_delivery(
+            &mut frame,
+            Delivery {
+                id: job.id,
+                attempt: job.work.attempt,
+            },
+        );
         let frame = [encoder::text(&frame)];
         while self.sink.write(Class::Stream, &frame) == Outcome::Full && self.is_there() {
             let _still_full = tokio::time::timeout(LOOK_FOR_ROOM, self.sink.drained()).await;
@@ -91,9 +114,19 @@ impl Peer {
     }
 
     /// The subscription of this connection that holds a delivery. Renews its claim.
-    fn holder(&self, callers: &[(Caller, Lane)], Delivery { id, attempt }: Delivery) -> Option<Caller> {
+    fn holder(
+        &self,
+        callers: &[(Caller, Lane)],
+        Delivery { id, attempt }: Delivery,
+    ) -> Option<Caller> {
         let mut callers = callers.iter().map(|(caller, _)| *caller);
-        callers.find(|caller| self.realtime.queues.calls.renew_in_memory(*caller, id, None) == Some(attempt))
+        callers.find(|caller| {
+            self.realtime
+                .queues
+                .calls
+                .renew_in_memory(*caller, id, None)
+                == Some(attempt)
+        })
     }
 
     /// Whether an answer is exempt from the connection's rate, because the server chose how many deliveries to make.
@@ -115,17 +148,25 @@ impl Peer {
         if holder.is_some() && !act.ends_claim() {
             return self.acknowledge(request);
         }
-        let event = Event::Call(holder.unwrap_or_else(|| self.as_worker().into()).into(), Some(attempt), act);
+        let event = Event::Call(
+            holder.unwrap_or_else(|| self.as_worker().into()).into(),
+            Some(attempt),
+            act,
+        );
         let peer = self.clone();
         let request = request.map(Box::<str>::from);
         let reply = Reply::<Answered>::new(move |answer| match answer {
             Ok((job, _)) => {
                 // The renewed claim belonged to a previous connection; move it to this one.
-                if let Some((caller, _)) =
-                    callers.iter().find(|(_, lane)| *lane == job.lane && job.work.held().is_some())
+                if let Some((caller, _)) = callers
+                    .iter()
+                    .find(|(_, lane)| *lane == job.lane && job.work.held().is_some())
                 {
                     let hold = Event::Call((*caller).into(), Some(attempt), Act::Hold);
-                    peer.realtime.queues.calls.submit_now(id, hold, Reply::NOBODY);
+                    peer.realtime
+                        .queues
+                        .calls
+                        .submit_now(id, hold, Reply::NOBODY);
                 }
                 peer.acknowledge(request.as_deref());
             }

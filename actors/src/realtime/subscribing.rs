@@ -93,7 +93,10 @@ impl Peer {
             let request = request.as_deref();
             match (begun, pattern, topic) {
                 (SubscribeStart::New(generation), _, Some((mount, topic))) => {
-                    if let Err(problem) = peer.enter_stream(&asked, generation, mount, topic, request).await {
+                    if let Err(problem) = peer
+                        .enter_stream(&asked, generation, mount, topic, request)
+                        .await
+                    {
                         peer.refuse(problem, request);
                     }
                 }
@@ -101,7 +104,10 @@ impl Peer {
                     peer.listen(
                         &asked.name,
                         generation,
-                        PatternSubscription { pattern, with_metadata },
+                        PatternSubscription {
+                            pattern,
+                            with_metadata,
+                        },
                         request,
                     )
                     .await;
@@ -109,7 +115,9 @@ impl Peer {
                 (SubscribeStart::New(generation), None, None) => {
                     peer.enter(&asked, generation, request).await
                 }
-                (SubscribeStart::Again(room, id), ..) => peer.enter_again(&room, id, &asked, request).await,
+                (SubscribeStart::Again(room, id), ..) => {
+                    peer.enter_again(&room, id, &asked, request).await
+                }
             }
         });
         Ok(())
@@ -123,7 +131,9 @@ impl Peer {
         }
         let is_agent = self.agent().is_some();
         match topic_of(channel, is_agent)? {
-            Some(_) if !is_agent && !self.grant.names(channel) => Err(Problem::ChannelNotAuthorized),
+            Some(_) if !is_agent && !self.grant.names(channel) => {
+                Err(Problem::ChannelNotAuthorized)
+            }
             topic => Ok(topic),
         }
     }
@@ -138,26 +148,55 @@ impl Peer {
     ) -> Result<(SubscribeRequest, Option<Pattern>), Problem> {
         let (written, of_name) = self.meter.resolve(&name)?;
         // In a name without a star, a backslash is a character like any other.
-        let pattern = if written.contains('*') { Pattern::parse(written).ok() } else { None };
+        let pattern = if written.contains('*') {
+            Pattern::parse(written).ok()
+        } else {
+            None
+        };
         let literal = pattern.as_ref().and_then(Pattern::literal);
         literal.as_deref().map(check_channel).transpose()?;
         let pattern = pattern.filter(|_| literal.is_none());
         let channel = SmolStr::from(literal.as_deref().unwrap_or(written));
-        let label = if written == name.as_str() { channel.clone() } else { name.clone() };
+        let label = if written == name.as_str() {
+            channel.clone()
+        } else {
+            name.clone()
+        };
         let features = self.meter.features(&channel);
         let options = options.or(of_name);
-        let asked = SubscribeRequest { name, channel, label, with_metadata, options, features };
+        let asked = SubscribeRequest {
+            name,
+            channel,
+            label,
+            with_metadata,
+            options,
+            features,
+        };
         match (&asked.options.group, asked.options.from) {
             (None, _) if asked.options.slots.is_some() => Err(INVALID_SLOTS),
             (Some(_), _) if !asked.features.groups => Err(Problem::NotEnabled),
             // Groups have no replay: missed messages went to other members.
-            (Some(_), Some(_)) => Err(Problem::Invalid("`group` cannot be combined with `since` or `last`.")),
+            (Some(_), Some(_)) => Err(Problem::Invalid(
+                "`group` cannot be combined with `since` or `last`.",
+            )),
             _ => Ok((asked, pattern)),
         }
     }
 
-    async fn enter(self: &Arc<Self>, asked: &SubscribeRequest, generation: u32, request: Option<&str>) {
-        let SubscribeRequest { name, channel, label, with_metadata, options, features } = asked;
+    async fn enter(
+        self: &Arc<Self>,
+        asked: &SubscribeRequest,
+        generation: u32,
+        request: Option<&str>,
+    ) {
+        let SubscribeRequest {
+            name,
+            channel,
+            label,
+            with_metadata,
+            options,
+            features,
+        } = asked;
         let slots = match self.open_slots(asked).await {
             Ok(slots) => slots,
             Err(problem) => {
@@ -172,8 +211,14 @@ impl Peer {
         room.open().await;
         let resumes = features.history.is_some() && options.group.is_none();
         let start = async {
-            let Some(retention) = features.history else { return Ok((None, options.from)) };
-            let from = if resumes { self.start_of(name, options.from).await? } else { options.from };
+            let Some(retention) = features.history else {
+                return Ok((None, options.from));
+            };
+            let from = if resumes {
+                self.start_of(name, options.from).await?
+            } else {
+                options.from
+            };
             StoreResult::Ok((Some(room.sync(retention).await?), from))
         };
         let (span, from) = match start.await {
@@ -199,10 +244,18 @@ impl Peer {
                 let shares = options.group.as_ref().map(|group| {
                     let join = || realtime.fanout.groups.join(&room.topic, group, id, self.id);
                     let round_robin = || Share::RoundRobin { _tracked: join() };
-                    Box::new((group.clone(), slots.map_or_else(round_robin, Share::BySlots)))
+                    Box::new((
+                        group.clone(),
+                        slots.map_or_else(round_robin, Share::BySlots),
+                    ))
                 });
                 let key = resumes.then(|| Box::new(self.subscription_key(name, options.from)));
-                subscribed.target = Target::Room(InRoom { room: room.clone(), id, shares, key });
+                subscribed.target = Target::Room(InRoom {
+                    room: room.clone(),
+                    id,
+                    shares,
+                    key,
+                });
             }
             (standing, has_entered)
         };
@@ -215,7 +268,9 @@ impl Peer {
         self.until_read().await;
         room.send_backlog(id);
         drop(due);
-        self.channels.lock().set_slots(&asked.name, asked.options.slots);
+        self.channels
+            .lock()
+            .set_slots(&asked.name, asked.options.slots);
     }
 
     /// Subscribes to a task's stream. It has an entry in `Channels` only while its start is looked up.
@@ -234,28 +289,43 @@ impl Peer {
                 self.acknowledge(request);
                 return Ok(());
             }
-            channels.list.retain(|subscribed| subscribed.name != asked.name);
+            channels
+                .list
+                .retain(|subscribed| subscribed.name != asked.name);
         }
         let seq = match from.map_err(|_| Problem::BackendError)? {
             Some(Start::Since(seq)) => Some(seq),
             _ => None,
         };
-        let position = Position { key: self.subscription_key(&asked.name, asked.options.from), seq };
+        let position = Position {
+            key: self.subscription_key(&asked.name, asked.options.from),
+            seq,
+        };
         self.join_topic(mount, topic, Some(&asked.name), Some(position), request)
     }
 
     /// Stops the delivery on channels with history, and returns the last seq that each has sent.
     pub(super) fn leave_rooms(&self) -> Vec<(SubscriptionKey, u64)> {
         let leave = |subscribed: &Subscribed| {
-            let Target::Room(place) = &subscribed.target else { return None };
+            let Target::Room(place) = &subscribed.target else {
+                return None;
+            };
             Some((**place.key.as_ref()?, place.room.leave_at(place.id)?))
         };
         self.channels.lock().list.iter().filter_map(leave).collect()
     }
 
-    async fn enter_again(&self, room: &Arc<Room>, id: u64, asked: &SubscribeRequest, request: Option<&str>) {
+    async fn enter_again(
+        &self,
+        room: &Arc<Room>,
+        id: u64,
+        asked: &SubscribeRequest,
+        request: Option<&str>,
+    ) {
         room.change(id, asked.with_metadata);
-        self.channels.lock().set_slots(&asked.name, asked.options.slots);
+        self.channels
+            .lock()
+            .set_slots(&asked.name, asked.options.slots);
         let standing = match asked.features.history {
             None => None,
             Some(retention) => match room.rewind(id, retention, asked.options.from).await {
@@ -270,7 +340,11 @@ impl Peer {
         room.send_backlog(id);
     }
 
-    pub(super) fn acknowledge_standing(&self, request: Option<&str>, standing: Option<ChannelPosition>) {
+    pub(super) fn acknowledge_standing(
+        &self,
+        request: Option<&str>,
+        standing: Option<ChannelPosition>,
+    ) {
         match (request, standing) {
             (Some(request), Some(ChannelPosition { seq, recovered })) => {
                 self.write(&frame::subscribed(request, seq, recovered));
@@ -286,8 +360,15 @@ impl Peer {
         wanted: PatternSubscription,
         request: Option<&str>,
     ) {
-        let listening = self.channels.lock().listening.get_or_insert_default().clone();
-        listening.get_or_init(|| self.realtime.fanout.patterns.listen(self)).await;
+        let listening = self
+            .channels
+            .lock()
+            .listening
+            .get_or_insert_default()
+            .clone();
+        listening
+            .get_or_init(|| self.realtime.fanout.patterns.listen(self))
+            .await;
         if let Some(subscribed) = self.channels.lock().wanted(name, generation) {
             subscribed.target = Target::Pattern(wanted);
         }
@@ -298,18 +379,27 @@ impl Peer {
     pub(super) async fn until_read(&self) {
         let (sender, read) = oneshot::channel();
         // The receiver may have timed out.
-        self.life.when_read(&self.sink, Box::new(move || sender.send(()).unwrap_or_default()));
+        self.life.when_read(
+            &self.sink,
+            Box::new(move || sender.send(()).unwrap_or_default()),
+        );
         let _late = tokio::time::timeout(READ_WITHIN, read).await;
     }
 
     /// Ends a subscription, if there is one.
     pub(super) fn unsubscribe(&self, name: &str) {
-        if let Ok(Some((_, topic))) = self.meter.resolve(name).and_then(|(channel, _)| self.topic_of(channel))
+        if let Ok(Some((_, topic))) = self
+            .meter
+            .resolve(name)
+            .and_then(|(channel, _)| self.topic_of(channel))
         {
             self.leave_topic(&topic);
         }
         let mut channels = self.channels.lock();
-        let place = channels.list.iter().position(|subscribed| subscribed.name == name);
+        let place = channels
+            .list
+            .iter()
+            .position(|subscribed| subscribed.name == name);
         let left = place.map(|place| channels.list.swap_remove(place));
         // Drop the subscription outside the lock.
         drop(channels);
@@ -318,7 +408,10 @@ impl Peer {
 
     /// Writes a broadcast frame; closes the connection if its queue is full.
     pub(super) fn broadcast(&self, frame: &Bytes) {
-        match self.sink.write(Class::Broadcast, std::slice::from_ref(frame)) {
+        match self
+            .sink
+            .write(Class::Broadcast, std::slice::from_ref(frame))
+        {
             Outcome::Taken => {
                 self.realtime.context.metrics.delivered.inc();
             }

@@ -76,7 +76,9 @@ pub(super) enum Share {
 
 impl Subscribed {
     fn slots(&self) -> Option<&Slots> {
-        let Target::Room(place) = &self.target else { return None };
+        let Target::Room(place) = &self.target else {
+            return None;
+        };
         match &place.shares.as_ref()?.1 {
             Share::BySlots(slots) => Some(slots),
             Share::RoundRobin { .. } => None,
@@ -105,7 +107,11 @@ impl Channels {
         let held = self.held.get_or_insert_default();
         held.bytes += frame.len();
         held.frames.push(frame.clone());
-        if held.bytes <= HELD_BYTES_MAX { Vec::new() } else { self.release() }
+        if held.bytes <= HELD_BYTES_MAX {
+            Vec::new()
+        } else {
+            self.release()
+        }
     }
 
     fn release(&mut self) -> Vec<Bytes> {
@@ -132,17 +138,27 @@ impl Channels {
 
     /// The worker identities under which this connection holds group messages.
     pub fn callers(&self) -> Vec<(Caller, Lane)> {
-        self.list.iter().filter_map(Subscribed::slots).map(Slots::caller).collect()
+        self.list
+            .iter()
+            .filter_map(Subscribed::slots)
+            .map(Slots::caller)
+            .collect()
     }
 
     pub fn set_slots(&mut self, name: &str, slots: Option<usize>) {
-        if let Some((place, slots)) = self.find(name).and_then(|subscribed| subscribed.slots()).zip(slots) {
+        if let Some((place, slots)) = self
+            .find(name)
+            .and_then(|subscribed| subscribed.slots())
+            .zip(slots)
+        {
             place.set(slots);
         }
     }
 
     fn find(&mut self, name: &str) -> Option<&mut Subscribed> {
-        self.list.iter_mut().find(|subscribed| subscribed.name == name)
+        self.list
+            .iter_mut()
+            .find(|subscribed| subscribed.name == name)
     }
 
     /// Starts a subscription. Also returns the membership it replaces, for example when the group changes.
@@ -158,7 +174,10 @@ impl Channels {
                 && place.shares.as_ref().map(|shares| shares.0.as_str()) == options.group.as_deref()
                 && subscribed.slots().is_some() == options.slots.is_some()
             {
-                return Ok((SubscribeStart::Again(place.room.clone(), place.id), Target::Pending));
+                return Ok((
+                    SubscribeStart::Again(place.room.clone(), place.id),
+                    Target::Pending,
+                ));
             }
             subscribed.generation = generation;
             let left = match &subscribed.target {
@@ -174,13 +193,18 @@ impl Channels {
             // Most connections have one subscription.
             self.list.reserve_exact(1);
         }
-        self.list.push(Subscribed { name: name.clone(), generation, target: Target::Pending });
+        self.list.push(Subscribed {
+            name: name.clone(),
+            generation,
+            target: Target::Pending,
+        });
         Ok((SubscribeStart::New(generation), Target::Pending))
     }
 
     /// Returns a pending subscription unless it was cancelled or superseded.
     pub fn wanted(&mut self, name: &str, generation: u32) -> Option<&mut Subscribed> {
-        self.find(name).filter(|subscribed| subscribed.generation == generation)
+        self.find(name)
+            .filter(|subscribed| subscribed.generation == generation)
     }
 
     /// Takes all subscriptions, which cancels those in progress. No frame is read after this, so none begins.
@@ -207,7 +231,10 @@ impl Drop for Due {
         channels.due -= 1;
         if channels.due == 0 {
             // Under the lock, so that nothing overtakes them.
-            channels.release().iter().for_each(|frame| self.0.broadcast(frame));
+            channels
+                .release()
+                .iter()
+                .for_each(|frame| self.0.broadcast(frame));
         }
     }
 }

@@ -7,7 +7,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use muster_protocol::base::ids::{AppId, CredentialId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::realtime::app::App;
-use muster_protocol::realtime::namespace::{self, Namespace, Retention, SubscribeOptions, split_options};
+use muster_protocol::realtime::namespace::{
+    self, Namespace, Retention, SubscribeOptions, split_options,
+};
 use muster_protocol::realtime::problem::Problem;
 use parking_lot::{Mutex, RwLock};
 
@@ -82,15 +84,19 @@ impl Meter {
     pub fn features(&self, channel: &str) -> Features {
         let namespaces = self.namespaces.read();
         let found = namespace::of(&namespaces.1, channel);
-        found
-            .map_or_else(Features::default, |found| Features { history: found.history, groups: found.groups })
+        found.map_or_else(Features::default, |found| Features {
+            history: found.history,
+            groups: found.groups,
+        })
     }
 
     /// Splits a name into its channel and the options after a question mark. Where that part cannot be read, it belongs
     /// to the channel's name, unless options have a meaning there.
     pub fn resolve<'a>(&self, name: &'a str) -> Result<(&'a str, SubscribeOptions), Problem> {
         match split_options(name) {
-            Some((channel, options)) if options.is_ok() || self.features(channel) != Features::default() => {
+            Some((channel, options))
+                if options.is_ok() || self.features(channel) != Features::default() =>
+            {
                 Ok((channel, options?))
             }
             _ => Ok((name, SubscribeOptions::default())),
@@ -112,12 +118,18 @@ impl Meter {
             .map(|count| count.load(Ordering::Relaxed))
             .sum::<u64>();
         let is_over = sent >= self.messages_max.load(Ordering::Relaxed);
-        if is_over { Err(Problem::OverMessageQuota) } else { Ok(()) }
+        if is_over {
+            Err(Problem::OverMessageQuota)
+        } else {
+            Ok(())
+        }
     }
 
     /// Counts bytes that are about to be stored against the quota of the app's owner.
     pub(super) fn admit(&self, quotas: &Arc<Quotas>, bytes: usize) -> Result<(), Problem> {
-        quotas.admit_at_once(self.owner.get().copied(), bytes).or(Err(Problem::QuotaExceeded))
+        quotas
+            .admit_at_once(self.owner.get().copied(), bytes)
+            .or(Err(Problem::QuotaExceeded))
     }
 
     /// For a message whose outcome is known only later. Call `check` first.
@@ -141,25 +153,49 @@ fn counted_as(app: AppId) -> CredentialId {
 }
 
 impl Meters {
-    pub(super) fn new(context: Arc<Context>, connections: Arc<Connections>, nodes: Arc<Nodes>) -> Self {
-        Self { context, connections, nodes, by_app: Mutex::default() }
+    pub(super) fn new(
+        context: Arc<Context>,
+        connections: Arc<Connections>,
+        nodes: Arc<Nodes>,
+    ) -> Self {
+        Self {
+            context,
+            connections,
+            nodes,
+            by_app: Mutex::default(),
+        }
     }
 
     pub(super) fn of(&self, app: AppId) -> Arc<Meter> {
-        let unlimited = || Arc::new(Meter { messages_max: u64::MAX.into(), ..Meter::default() });
-        self.by_app.lock().entry(app).or_insert_with(unlimited).clone()
+        let unlimited = || {
+            Arc::new(Meter {
+                messages_max: u64::MAX.into(),
+                ..Meter::default()
+            })
+        };
+        self.by_app
+            .lock()
+            .entry(app)
+            .or_insert_with(unlimited)
+            .clone()
     }
 
     /// Makes each app's next connection check the store for open interventions.
     pub(super) fn forget_questions(&self) {
-        self.by_app.lock().values().for_each(|meter| meter.questions.note());
+        self.by_app
+            .lock()
+            .values()
+            .for_each(|meter| meter.questions.note());
     }
 
     /// Reserves a connection slot, or returns `None` if the app is at its limit.
     #[must_use]
     pub fn place(&self, app: &App, otherwise_max: usize) -> Option<Place> {
         self.configure(app);
-        let most = app.limits.connections_max.map_or(otherwise_max, |most| most as usize);
+        let most = app
+            .limits
+            .connections_max
+            .map_or(otherwise_max, |most| most as usize);
         self.connections.place_among_all(counted_as(app.id), most)
     }
 
@@ -218,15 +254,26 @@ impl Meters {
         Ok(())
     }
 
-    pub(super) async fn write_usage(&self, app: AppId, connections: usize) -> StoreResult<AppUsage> {
+    pub(super) async fn write_usage(
+        &self,
+        app: AppId,
+        connections: usize,
+    ) -> StoreResult<AppUsage> {
         let meter = self.of(app);
         let sent = meter.unwritten.swap(0, Ordering::Relaxed);
         let month = self.context.environment.now().month().0;
         meter.set_month(month);
-        match self.context.store.count_app_usage(app, month, sent, connections as u64).await {
+        match self
+            .context
+            .store
+            .count_app_usage(app, month, sent, connections as u64)
+            .await
+        {
             Ok(usage) => {
                 meter.written.store(usage.messages, Ordering::Relaxed);
-                meter.connections_most.store(usage.connections_most, Ordering::Relaxed);
+                meter
+                    .connections_most
+                    .store(usage.connections_most, Ordering::Relaxed);
                 Ok(usage)
             }
             Err(error) => {

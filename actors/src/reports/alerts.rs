@@ -64,7 +64,12 @@ const CHANNELS_NAMED_MAX: usize = 20;
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 86_400_000;
 /// Alerts derived from the stores, which are the same on all nodes.
-const FROM_STORES: &[Kind] = &[Kind::FailureRate, Kind::Stalled, Kind::DeadLetters, Kind::PaymentDispute];
+const FROM_STORES: &[Kind] = &[
+    Kind::FailureRate,
+    Kind::Stalled,
+    Kind::DeadLetters,
+    Kind::PaymentDispute,
+];
 
 impl Alerts {
     #[must_use]
@@ -75,7 +80,14 @@ impl Alerts {
         online: Arc<Online>,
         settings: AlertSettings,
     ) -> Self {
-        Self { context: context.clone(), analytics, presence, online, settings, told: Mutex::default() }
+        Self {
+            context: context.clone(),
+            analytics,
+            presence,
+            online,
+            settings,
+            told: Mutex::default(),
+        }
     }
 
     /// The alerts that this node has raised and not cleared.
@@ -106,7 +118,10 @@ impl Alerts {
     /// Raises the alerts of a kind that hold, and clears its others.
     pub(crate) fn replace(&self, kind: Kind, holding: &HashMap<Subject, Severity>) {
         let active = self.told.lock().book.subjects(kind);
-        for subject in active.iter().filter(|subject| !holding.contains_key(*subject)) {
+        for subject in active
+            .iter()
+            .filter(|subject| !holding.contains_key(*subject))
+        {
             self.note_other(subject, kind, None);
         }
         for (subject, severity) in holding {
@@ -122,21 +137,35 @@ impl Alerts {
 
     /// Takes the number of damaged rows that this node has found. The alert lasts until the node stops.
     pub fn note_damaged_rows(&self, rows: u64) {
-        self.note_other(&Subject::Node, Kind::StoreDamaged, (rows > 0).then_some(Severity::Error));
+        self.note_other(
+            &Subject::Node,
+            Kind::StoreDamaged,
+            (rows > 0).then_some(Severity::Error),
+        );
     }
 
     /// Checks this node's own counters. That needs no store, and so works while the store fails.
     pub fn look_at_node(&self) {
-        let (metrics, now_ms) = (&self.context.metrics, self.context.environment.monotonic_ms());
+        let (metrics, now_ms) = (
+            &self.context.metrics,
+            self.context.environment.monotonic_ms(),
+        );
         let (dropped, store_failures) = (self.analytics.dropped(), metrics.store_failures.get());
-        let waiting = if metrics.instances_waiting.get() > 0 { vec![Subject::Node] } else { Vec::new() };
+        let waiting = if metrics.instances_waiting.get() > 0 {
+            vec![Subject::Node]
+        } else {
+            Vec::new()
+        };
         let mut state = self.told.lock();
         let is_dropping = dropped > std::mem::replace(&mut state.dropped, dropped);
         if store_failures > std::mem::replace(&mut state.store_failures, store_failures) {
             state.failing_until_ms = now_ms + FAILING_MS;
         }
         let is_failing = now_ms < state.failing_until_ms;
-        let has_no_host = !state.without_host.update(waiting, now_ms, self.settings.no_worker_ms).is_empty();
+        let has_no_host = !state
+            .without_host
+            .update(waiting, now_ms, self.settings.no_worker_ms)
+            .is_empty();
         drop(state);
         for (kind, holds, severity) in [
             (Kind::FiguresDropped, is_dropping, Severity::Critical),
@@ -154,7 +183,11 @@ impl Alerts {
     pub async fn look(&self) -> StoreResult<()> {
         let left = {
             let mut told = self.told.lock();
-            let all = told.book.agents(Kind::OfflineWithTasks).into_iter().collect();
+            let all = told
+                .book
+                .agents(Kind::OfflineWithTasks)
+                .into_iter()
+                .collect();
             alerts::next_part(&all, &mut told.left_after, self.settings.agents_per_round)
         };
         for agent in left {
@@ -194,18 +227,35 @@ impl Alerts {
                 .is_some_and(|known| channels.iter().any(|id| known.binary_search(id).is_err()))
             {
                 let condition = (Subject::Agent(agent), Kind::PaymentDispute);
-                self.told.lock().book.note(condition, None, self.settings.conditions_max);
+                self.told
+                    .lock()
+                    .book
+                    .note(condition, None, self.settings.conditions_max);
             }
-            self.note(agent, Kind::PaymentDispute, Some(Severity::Error)).await;
+            self.note(agent, Kind::PaymentDispute, Some(Severity::Error))
+                .await;
         }
         Ok(())
     }
 
     /// The payment channels that an alert names, if it is about disputes.
-    pub(crate) fn channels_of(&self, subject: &Subject, kind: Kind) -> Option<Vec<PaymentChannelId>> {
+    pub(crate) fn channels_of(
+        &self,
+        subject: &Subject,
+        kind: Kind,
+    ) -> Option<Vec<PaymentChannelId>> {
         let agent = subject.agent().filter(|_| kind == Kind::PaymentDispute)?;
         let state = self.told.lock();
-        Some(state.disputes.get(&agent)?.iter().rev().take(CHANNELS_NAMED_MAX).copied().collect())
+        Some(
+            state
+                .disputes
+                .get(&agent)?
+                .iter()
+                .rev()
+                .take(CHANNELS_NAMED_MAX)
+                .copied()
+                .collect(),
+        )
     }
 
     /// Checks the next page of agents in id order, starting over after the last.
@@ -213,9 +263,13 @@ impl Alerts {
         let (now, figures) = (self.context.environment.now(), self.analytics.store());
         let since = |minutes: i64| Interval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
         let after = self.told.lock().window_after;
-        let window =
-            figures.figures_by_agent(Interval::Minute, since(WINDOW_MINUTES), after, AGENTS_MAX).await?;
-        let upto = window.last().filter(|_| window.len() >= AGENTS_MAX).map(|(agent, _)| *agent);
+        let window = figures
+            .figures_by_agent(Interval::Minute, since(WINDOW_MINUTES), after, AGENTS_MAX)
+            .await?;
+        let upto = window
+            .last()
+            .filter(|_| window.len() >= AGENTS_MAX)
+            .map(|(agent, _)| *agent);
         let window: HashMap<AgentId, Figures> = window.into_iter().collect();
         // Leave the alerts of agents outside this page unchanged.
         let told = |kind| {
@@ -226,16 +280,29 @@ impl Alerts {
                 .into_iter()
                 .filter(move |agent| is_between(*agent, after, upto))
         };
-        let agents: BTreeSet<AgentId> = window.keys().copied().chain(told(Kind::FailureRate)).collect();
+        let agents: BTreeSet<AgentId> = window
+            .keys()
+            .copied()
+            .chain(told(Kind::FailureRate))
+            .collect();
         let of = |agent: &AgentId| window.get(agent).copied().unwrap_or_default();
         for agent in agents {
-            let before = self.told.lock().book.told(&(Subject::Agent(agent), Kind::FailureRate));
+            let before = self
+                .told
+                .lock()
+                .book
+                .told(&(Subject::Agent(agent), Kind::FailureRate));
             let severity = alerts::failure_rate(&of(&agent), &self.settings, before);
             self.note(agent, Kind::FailureRate, severity).await;
         }
-        let agents: BTreeSet<AgentId> = window.keys().copied().chain(told(Kind::DeadLetters)).collect();
+        let agents: BTreeSet<AgentId> = window
+            .keys()
+            .copied()
+            .chain(told(Kind::DeadLetters))
+            .collect();
         for agent in agents {
-            self.note(agent, Kind::DeadLetters, alerts::dead_letters(&of(&agent))).await;
+            self.note(agent, Kind::DeadLetters, alerts::dead_letters(&of(&agent)))
+                .await;
         }
         self.told.lock().window_after = upto;
         self.look_at_open().await
@@ -246,25 +313,39 @@ impl Alerts {
         let (now, figures) = (self.context.environment.now(), self.analytics.store());
         let after = self.told.lock().open_after;
         let yesterday = Interval::Day.floor(now.plus_ms(-DAY_MS));
-        let days = figures.figures_by_agent(Interval::Day, yesterday, after, AGENTS_MAX).await?;
-        let upto = days.last().filter(|_| days.len() >= AGENTS_MAX).map(|(agent, _)| *agent);
+        let days = figures
+            .figures_by_agent(Interval::Day, yesterday, after, AGENTS_MAX)
+            .await?;
+        let upto = days
+            .last()
+            .filter(|_| days.len() >= AGENTS_MAX)
+            .map(|(agent, _)| *agent);
         let minutes = i64::try_from(self.settings.stalled_minutes).unwrap_or(WINDOW_MINUTES);
         let since = Interval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
         // An agent with minute figures also has day figures, so this covers the same page.
-        let recent = figures.figures_by_agent(Interval::Minute, since, after, AGENTS_MAX).await?;
+        let recent = figures
+            .figures_by_agent(Interval::Minute, since, after, AGENTS_MAX)
+            .await?;
         let recent: HashMap<AgentId, Figures> = recent.into_iter().collect();
         let is_open = |(_, days): &(AgentId, Figures)| {
             let ended = days.tasks_completed + days.tasks_failed + days.tasks_cancelled;
             days.tasks_created.saturating_sub(ended) >= self.settings.stalled_open_min
         };
         let told = self.told.lock().book.agents(Kind::Stalled);
-        let told = told.into_iter().filter(|agent| is_between(*agent, after, upto));
-        let candidates: BTreeSet<AgentId> =
-            days.into_iter().filter(is_open).map(|(agent, _)| agent).chain(told).collect();
+        let told = told
+            .into_iter()
+            .filter(|agent| is_between(*agent, after, upto));
+        let candidates: BTreeSet<AgentId> = days
+            .into_iter()
+            .filter(is_open)
+            .map(|(agent, _)| agent)
+            .chain(told)
+            .collect();
         let mut ended = after;
         for agent in alerts::next_part(&candidates, &mut ended, self.settings.agents_per_round) {
             let recent = recent.get(&agent).copied().unwrap_or_default();
-            let open = self.count(agent, TaskStatus::Pending).await? + self.in_progress(agent).await?;
+            let open =
+                self.count(agent, TaskStatus::Pending).await? + self.in_progress(agent).await?;
             // Exclude tasks too recent to have been completed.
             let open = open.saturating_sub(recent.tasks_created);
             let before = self.is_active(Subject::Agent(agent), Kind::Stalled);
@@ -290,8 +371,12 @@ impl Alerts {
     async fn look_at_gone(&self) -> StoreResult<()> {
         let part = {
             let mut told = self.told.lock();
-            let part: Vec<AgentId> =
-                told.gone.iter().take(self.settings.agents_per_round.max(1)).copied().collect();
+            let part: Vec<AgentId> = told
+                .gone
+                .iter()
+                .take(self.settings.agents_per_round.max(1))
+                .copied()
+                .collect();
             part.iter().for_each(|agent| {
                 told.gone.remove(agent);
             });
@@ -299,7 +384,8 @@ impl Alerts {
         };
         for agent in part {
             if self.in_progress(agent).await? > 0 && !self.online.contains(agent) {
-                self.note(agent, Kind::OfflineWithTasks, Some(Severity::Warning)).await;
+                self.note(agent, Kind::OfflineWithTasks, Some(Severity::Warning))
+                    .await;
             }
         }
         Ok(())
@@ -307,18 +393,26 @@ impl Alerts {
 
     /// Notes the severity of an agent's condition, and tells the agent and its owner of a change.
     async fn note(&self, agent: AgentId, kind: Kind, now: Option<Severity>) {
-        let Some(alert) = self.change(&Subject::Agent(agent), kind, now) else { return };
+        let Some(alert) = self.change(&Subject::Agent(agent), kind, now) else {
+            return;
+        };
         self.publish(AnalyticsScope::Agent(Some(agent)), alert.clone());
         match self.context.store.agent(agent).await {
-            Ok(agent) if agent.owner.is_some() => self.publish(AnalyticsScope::User(agent.owner), alert),
+            Ok(agent) if agent.owner.is_some() => {
+                self.publish(AnalyticsScope::User(agent.owner), alert)
+            }
             Ok(_) => {}
-            Err(error) => tracing::warn!(%error, "cannot look up an agent's owner while preparing an alert"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot look up an agent's owner while preparing an alert")
+            }
         }
     }
 
     /// Like [`Self::note`] for a node, an owner or a queue. The operator may have to act, so it is logged too.
     fn note_other(&self, subject: &Subject, kind: Kind, now: Option<Severity>) {
-        let Some(alert) = self.change(subject, kind, now) else { return };
+        let Some(alert) = self.change(subject, kind, now) else {
+            return;
+        };
         let user = subject.user().map(tracing::field::display);
         if now.is_some() {
             tracing::warn!(alert = kind.as_str(), user, "{}", kind.message());
@@ -335,8 +429,11 @@ impl Alerts {
 
     /// Records a severity, and gives the event `alert` if that is to be reported.
     fn change(&self, subject: &Subject, kind: Kind, now: Option<Severity>) -> Option<Json> {
-        let change =
-            self.told.lock().book.note((subject.clone(), kind), now, self.settings.conditions_max)?;
+        let change = self.told.lock().book.note(
+            (subject.clone(), kind),
+            now,
+            self.settings.conditions_max,
+        )?;
         let (severity, message) = match change {
             Change::Raised(severity) => (severity, kind.message().to_owned()),
             Change::Cleared => (Severity::Info, format!("Over: {}", kind.message())),
@@ -371,8 +468,23 @@ impl Alerts {
     }
 
     async fn count(&self, provider: AgentId, status: TaskStatus) -> StoreResult<u64> {
-        let filter = TaskFilter { provider: Some(provider), status: Some(status), ..TaskFilter::default() };
-        Ok(self.context.store.tasks(filter, PageRequest { limit: 1, after: None }).await?.total)
+        let filter = TaskFilter {
+            provider: Some(provider),
+            status: Some(status),
+            ..TaskFilter::default()
+        };
+        Ok(self
+            .context
+            .store
+            .tasks(
+                filter,
+                PageRequest {
+                    limit: 1,
+                    after: None,
+                },
+            )
+            .await?
+            .total)
     }
 }
 

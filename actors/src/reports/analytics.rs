@@ -11,7 +11,8 @@ use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::reports::analytics;
 use muster_protocol::reports::analytics::{
-    Event, Figures, HeatmapView, Interval, Metric, MetricsView, Period, Point, RevenueView, everybody,
+    Event, Figures, HeatmapView, Interval, Metric, MetricsView, Period, Point, RevenueView,
+    everybody,
 };
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -92,7 +93,11 @@ impl Analytics {
             let (agent, capability, figures, global) = event.counts();
             // An unassigned task counts only towards the global total.
             if global && agent != everybody() {
-                self.add(&mut pending, (everybody(), capability.clone(), minute), &figures);
+                self.add(
+                    &mut pending,
+                    (everybody(), capability.clone(), minute),
+                    &figures,
+                );
             }
             self.add(&mut pending, (agent, capability, minute), &figures);
         }
@@ -113,12 +118,14 @@ impl Analytics {
         if taken.is_empty() {
             return Ok(());
         }
-        let entries = taken.iter().map(|((agent, capability, minute), figures)| Entry {
-            agent: *agent,
-            minute: *minute,
-            capability: capability.clone(),
-            figures: *figures,
-        });
+        let entries = taken
+            .iter()
+            .map(|((agent, capability, minute), figures)| Entry {
+                agent: *agent,
+                minute: *minute,
+                capability: capability.clone(),
+                figures: *figures,
+            });
         let done = self.figures.add_figures(entries.collect()).await;
         if done.is_err() {
             let mut pending = self.pending.lock();
@@ -131,7 +138,9 @@ impl Analytics {
 
     /// Deletes a batch of expired figures.
     pub async fn purge(&self) -> Result<usize, StoreError> {
-        self.figures.purge_figures(self.context.environment.now(), PURGE_ROWS_MAX).await
+        self.figures
+            .purge_figures(self.context.environment.now(), PURGE_ROWS_MAX)
+            .await
     }
 
     /// Entries that were dropped since the node began.
@@ -149,7 +158,10 @@ impl Analytics {
         let mut agents = Vec::new();
         let mut after = None;
         loop {
-            let request = PageRequest { limit: AGENTS_AT_ONCE, after };
+            let request = PageRequest {
+                limit: AGENTS_AT_ONCE,
+                after,
+            };
             let page = self.context.store.agents_of(user, request).await?;
             agents.extend(page.items.iter().map(|agent| agent.id));
             after = page.next;
@@ -167,17 +179,33 @@ impl Analytics {
         from: Timestamp,
     ) -> Result<Vec<(Timestamp, Figures)>, Refusal> {
         let query = self.query(whose, interval, from).await?;
-        self.figures.figures_by_interval(query).await.map_err(Refusal::from)
+        self.figures
+            .figures_by_interval(query)
+            .await
+            .map_err(Refusal::from)
     }
 
-    async fn query(&self, whose: FigureScope, interval: Interval, from: Timestamp) -> Result<Query, Refusal> {
+    async fn query(
+        &self,
+        whose: FigureScope,
+        interval: Interval,
+        from: Timestamp,
+    ) -> Result<Query, Refusal> {
         let agents = self.agents(whose).await?;
         self.flush().await?;
-        Ok(Query { agents, interval, from })
+        Ok(Query {
+            agents,
+            interval,
+            from,
+        })
     }
 
     /// Sums of a period.
-    pub async fn metrics(&self, whose: FigureScope, period: Period) -> Result<MetricsView, Refusal> {
+    pub async fn metrics(
+        &self,
+        whose: FigureScope,
+        period: Period,
+    ) -> Result<MetricsView, Refusal> {
         let now = self.context.environment.now();
         let from = period.from(period.interval(), now);
         let rows = self.rows(whose, period.interval(), from).await?;
@@ -197,11 +225,19 @@ impl Analytics {
         let from = period.from(interval, now);
         let rows = self.rows(whose, interval, from).await?;
         let points = analytics::time_series(metric, period, interval, from, now, &rows);
-        Ok(Series { metric: metric.name(), interval, points })
+        Ok(Series {
+            metric: metric.name(),
+            interval,
+            points,
+        })
     }
 
     /// Earnings in a period, in total and by capability.
-    pub async fn revenue(&self, whose: FigureScope, period: Period) -> Result<RevenueView, Refusal> {
+    pub async fn revenue(
+        &self,
+        whose: FigureScope,
+        period: Period,
+    ) -> Result<RevenueView, Refusal> {
         let from = period.from(period.interval(), self.context.environment.now());
         let query = self.query(whose, period.interval(), from).await?;
         let rows = self.figures.figures_by_interval(query.clone()).await?;
@@ -210,7 +246,11 @@ impl Analytics {
     }
 
     /// When tasks were created, by the hour of the week.
-    pub async fn heatmap(&self, whose: FigureScope, period: Period) -> Result<HeatmapView, Refusal> {
+    pub async fn heatmap(
+        &self,
+        whose: FigureScope,
+        period: Period,
+    ) -> Result<HeatmapView, Refusal> {
         let now = self.context.environment.now();
         let from = period.from(Interval::Hour, now);
         let rows = self.rows(whose, Interval::Hour, from).await?;

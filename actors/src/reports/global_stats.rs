@@ -64,7 +64,10 @@ impl GlobalStats {
     #[must_use]
     pub fn watch(&self, outlet: &Arc<Outlet>) -> WatchingStats {
         self.watchers.lock().insert(outlet.id(), outlet.clone());
-        WatchingStats { watchers: self.watchers.clone(), outlet: outlet.id() }
+        WatchingStats {
+            watchers: self.watchers.clone(),
+            outlet: outlet.id(),
+        }
     }
 
     /// The current stats, cached for up to a second.
@@ -78,7 +81,11 @@ impl GlobalStats {
         }
         self.analytics.flush().await?;
         let ever = Timestamp::from_unix_ms(0);
-        let query = Query { agents: vec![everybody()], interval: Interval::Day, from: ever };
+        let query = Query {
+            agents: vec![everybody()],
+            interval: Interval::Day,
+            from: ever,
+        };
         let days = self.analytics.store().figures_by_interval(query).await?;
         let stats = Json::of(&json!({
             "total_agents": self.context.store.count_agents().await?,
@@ -93,7 +100,11 @@ impl GlobalStats {
     async fn share(&self) -> Result<f64, Refusal> {
         let name = self.context.cluster.me().name.to_string();
         let own = (self.load)();
-        let loads = self.analytics.store().share_load(&name, own, self.context.environment.now()).await?;
+        let loads = self
+            .analytics
+            .store()
+            .share_load(&name, own, self.context.environment.now())
+            .await?;
         #[allow(clippy::cast_precision_loss, reason = "nodes are few")]
         let mean = loads.iter().sum::<f64>() / (loads.len().max(1) as f64);
         Ok((mean * 1_000.0).round() / 1_000.0)
@@ -103,7 +114,11 @@ impl GlobalStats {
     pub async fn refresh(&self) -> Result<(), Refusal> {
         if self.watchers.lock().is_empty() {
             // Subscribers on other nodes still need this node's load.
-            return if self.context.cluster.is_alone() { Ok(()) } else { self.share().await.map(drop) };
+            return if self.context.cluster.is_alone() {
+                Ok(())
+            } else {
+                self.share().await.map(drop)
+            };
         }
         let stats = self.now().await?;
         let outlets: Vec<Arc<Outlet>> = self.watchers.lock().values().cloned().collect();

@@ -22,25 +22,45 @@ impl Rules {
         rule::check_name(&name)?;
         let rule = rule.checked()?;
         // An older node would ignore the rule, or fail to read it.
-        let feature = if rule.limits_open() { Feature::Cleanups } else { Feature::StepRecords };
+        let feature = if rule.limits_open() {
+            Feature::Cleanups
+        } else {
+            Feature::StepRecords
+        };
         self.context.upgrades.require(feature).await?;
         let stored = self.context.store.rules(owner).await?.remove(&name);
         rule.check_zone(stored.as_ref())?;
         // Programs declare their rules at every start, and a change makes all nodes repeat a batch.
         if stored.as_ref() != Some(&rule) {
-            self.change_rule(owner, name.clone(), Some(rule.clone())).await?;
+            self.change_rule(owner, name.clone(), Some(rule.clone()))
+                .await?;
         }
         self.view_rule(owner, (name, rule), None).await
     }
 
     pub async fn delete(&self, owner: UserId, name: String) -> Result<(), Refusal> {
-        self.context.store.rules(owner).await?.get(&name).ok_or(ErrorCode::NotFound)?;
+        self.context
+            .store
+            .rules(owner)
+            .await?
+            .get(&name)
+            .ok_or(ErrorCode::NotFound)?;
         self.change_rule(owner, name, None).await
     }
 
-    pub async fn get(&self, owner: UserId, name: &str, value: Option<&str>) -> Result<RuleView, Refusal> {
-        let (name, rule) =
-            self.context.store.rules(owner).await?.remove_entry(name).ok_or(ErrorCode::NotFound)?;
+    pub async fn get(
+        &self,
+        owner: UserId,
+        name: &str,
+        value: Option<&str>,
+    ) -> Result<RuleView, Refusal> {
+        let (name, rule) = self
+            .context
+            .store
+            .rules(owner)
+            .await?
+            .remove_entry(name)
+            .ok_or(ErrorCode::NotFound)?;
         let value = match (&rule.per, value) {
             (None, Some(_)) => {
                 return Err(Refusal::field(
@@ -49,7 +69,10 @@ impl Rules {
                     "this field selects a tag value, but the rule has no `per` tag. Omit the field",
                 ));
             }
-            (per, value) => per.as_ref().zip(value).map(|(per, value)| comparable(per, value).into_owned()),
+            (per, value) => per
+                .as_ref()
+                .zip(value)
+                .map(|(per, value)| comparable(per, value).into_owned()),
         };
         self.view_rule(owner, (name, rule), value).await
     }
@@ -68,11 +91,24 @@ impl Rules {
         rule: (String, Rule),
         value: Option<String>,
     ) -> Result<RuleView, Refusal> {
-        Ok(self.context.store.rule_view(owner, rule, value, self.context.environment.now()).await?)
+        Ok(self
+            .context
+            .store
+            .rule_view(owner, rule, value, self.context.environment.now())
+            .await?)
     }
 
-    async fn change_rule(&self, owner: UserId, name: String, rule: Option<Rule>) -> Result<(), Refusal> {
-        let changed = self.context.store.change_rule(owner, name, rule, self.context.environment.now()).await;
+    async fn change_rule(
+        &self,
+        owner: UserId,
+        name: String,
+        rule: Option<Rule>,
+    ) -> Result<(), Refusal> {
+        let changed = self
+            .context
+            .store
+            .change_rule(owner, name, rule, self.context.environment.now())
+            .await;
         if matches!(changed, Err(StoreError::LimitReached)) {
             let message = "an owner can have at most 100 rules, totalling 1 MiB. Delete or combine some \
                 rules";

@@ -13,7 +13,10 @@ impl<K: Eq + Hash, V> Cache<K, V> {
     #[must_use]
     pub fn new(entries_max: usize) -> Self {
         // Peers choose some keys, so the hash must resist collisions.
-        Self(Mutex::new(LruCache::with_hasher(entries_max.max(1), RandomState::new())))
+        Self(Mutex::new(LruCache::with_hasher(
+            entries_max.max(1),
+            RandomState::new(),
+        )))
     }
 
     pub fn get<Q: Eq + Hash + ?Sized>(&self, key: &Q) -> Option<V>

@@ -22,11 +22,17 @@ struct Streak {
 }
 
 impl Streak {
-    const NONE: Self = Self { failures: 0, successes: 0 };
+    const NONE: Self = Self {
+        failures: 0,
+        successes: 0,
+    };
 
     /// The number of failures so far, if this one is to be logged.
     fn fail(&mut self) -> Option<u64> {
-        *self = Self { failures: self.failures + 1, successes: 0 };
+        *self = Self {
+            failures: self.failures + 1,
+            successes: 0,
+        };
         let is_logged = self.failures == 10_u64.pow(self.failures.ilog10());
         is_logged.then_some(self.failures)
     }
@@ -47,7 +53,10 @@ impl Streak {
 impl FailureLog {
     #[must_use]
     pub const fn new(job: &'static str) -> Self {
-        Self { job, streak: Mutex::new(Streak::NONE) }
+        Self {
+            job,
+            streak: Mutex::new(Streak::NONE),
+        }
     }
 
     /// Takes note of an outcome, and gives its value.

@@ -38,7 +38,12 @@ impl Weight {
     /// One row that a caller waits for.
     #[must_use]
     pub const fn row(bytes: usize) -> Self {
-        Self { rows: 1, bytes, urgency: Urgency::Urgent, app: None }
+        Self {
+            rows: 1,
+            bytes,
+            urgency: Urgency::Urgent,
+            app: None,
+        }
     }
 }
 
@@ -52,7 +57,11 @@ pub struct Bounds {
 
 impl Bounds {
     /// For writes that something else bounds, such as a share or their connections.
-    pub const NONE: Self = Self { waiting_max: usize::MAX, rows_max: usize::MAX, bytes_max: usize::MAX };
+    pub const NONE: Self = Self {
+        waiting_max: usize::MAX,
+        rows_max: usize::MAX,
+        bytes_max: usize::MAX,
+    };
 }
 
 /// A service's transaction. Its writes carry their replies.
@@ -71,7 +80,11 @@ pub(crate) fn start<C: Commit>(service: C, bounds: Bounds, metrics: &Metrics) ->
     super::spawn(async move {
         while batches.wait().await {
             let batch = batches.next(|_| true).await;
-            if AssertUnwindSafe(service.commit(batch)).catch_unwind().await.is_err() {
+            if AssertUnwindSafe(service.commit(batch))
+                .catch_unwind()
+                .await
+                .is_err()
+            {
                 tracing::error!(kind = C::NAME, "a batch crashed");
                 crashes.get_or_create(&[("kind", C::NAME)]).inc();
             }
@@ -83,9 +96,17 @@ pub(crate) fn start<C: Commit>(service: C, bounds: Bounds, metrics: &Metrics) ->
 #[must_use]
 pub fn queue<T>(bounds: Bounds) -> (Queue<T>, Batches<T>) {
     // Half wait in the channel, and half have been taken from it.
-    let (sender, receiver) = mpsc::channel(bounds.waiting_max.div_ceil(2).clamp(1, Semaphore::MAX_PERMITS));
+    let (sender, receiver) = mpsc::channel(
+        bounds
+            .waiting_max
+            .div_ceil(2)
+            .clamp(1, Semaphore::MAX_PERMITS),
+    );
     let urgent = Arc::<Notify>::default();
-    let queue = Queue { sender: Mutex::new(Some(sender)), urgent: urgent.clone() };
+    let queue = Queue {
+        sender: Mutex::new(Some(sender)),
+        urgent: urgent.clone(),
+    };
     (
         queue,
         Batches {
@@ -109,8 +130,12 @@ pub struct Queue<T> {
 impl<T> Queue<T> {
     /// Waits only for room in the queue.
     pub async fn submit(&self, weight: Weight, write: T) {
-        let Err(write) = self.try_submit(weight, write) else { return };
-        let Some(sender) = self.sender.lock().clone() else { return };
+        let Err(write) = self.try_submit(weight, write) else {
+            return;
+        };
+        let Some(sender) = self.sender.lock().clone() else {
+            return;
+        };
         drop(Box::pin(sender.send((write, weight))).await);
         self.urgent.notify_one();
     }
@@ -124,7 +149,8 @@ impl<T> Queue<T> {
         if weight.urgency == Urgency::Urgent || sent.is_err() {
             self.urgent.notify_one();
         }
-        sent.map_err(TrySendError::into_inner).map_err(|(write, _)| write)
+        sent.map_err(TrySendError::into_inner)
+            .map_err(|(write, _)| write)
     }
 
     /// Rejects new writes; queued ones still run.
@@ -150,7 +176,13 @@ pub struct Batches<T> {
 impl<T> Batches<T> {
     /// Waits for a write; `false` if the queue is closed and empty. Loses nothing when cancelled.
     pub async fn wait(&mut self) -> bool {
-        self.count > 0 || self.receiver.recv().await.map(|write| self.take(write)).is_some()
+        self.count > 0
+            || self
+                .receiver
+                .recv()
+                .await
+                .map(|write| self.take(write))
+                .is_some()
     }
 
     /// The next batch, which may be empty. A write that `may_join` refuses keeps its place.
@@ -171,11 +203,17 @@ impl<T> Batches<T> {
         }
         let mut has_paced = false;
         let mut batch = Vec::new();
-        let Bounds { rows_max: mut rows_left, bytes_max: mut bytes_left, .. } = self.bounds;
+        let Bounds {
+            rows_max: mut rows_left,
+            bytes_max: mut bytes_left,
+            ..
+        } = self.bounds;
         let mut is_full = false;
         for _ in 0..self.round_robin.len() {
             let next = self.round_robin.pop_front_if(|_| !is_full);
-            let Some((app, mut writes)) = next.and_then(|app| self.taken.remove_entry(&app)) else { break };
+            let Some((app, mut writes)) = next.and_then(|app| self.taken.remove_entry(&app)) else {
+                break;
+            };
             let mut refused = Vec::new();
             while let Some((write, weight)) = writes.pop_front_if(|_| !is_full) {
                 if !may_join(&write) {
@@ -188,7 +226,10 @@ impl<T> Batches<T> {
                 bytes_left = bytes_left.saturating_sub(weight.bytes);
                 is_full = rows_left == 0 || bytes_left == 0;
             }
-            refused.into_iter().rev().for_each(|write| writes.push_front(write));
+            refused
+                .into_iter()
+                .rev()
+                .for_each(|write| writes.push_front(write));
             if !writes.is_empty() {
                 self.taken.insert(app, writes);
                 self.round_robin.push_back(app);
@@ -229,7 +270,11 @@ impl<T> Batches<T> {
                 return Urgency::Urgent;
             }
         }
-        if (1..self.receiver.max_capacity()).contains(&self.count) { highest } else { Urgency::Urgent }
+        if (1..self.receiver.max_capacity()).contains(&self.count) {
+            highest
+        } else {
+            Urgency::Urgent
+        }
     }
 }
 
@@ -240,7 +285,11 @@ mod tests {
     use super::*;
     use crate::runtime::reply::Reply;
 
-    const BOUNDS: Bounds = Bounds { waiting_max: 100, rows_max: 4, bytes_max: 1_000 };
+    const BOUNDS: Bounds = Bounds {
+        waiting_max: 100,
+        rows_max: 4,
+        bytes_max: 1_000,
+    };
 
     fn queued(weight: impl Fn(u8) -> Weight) -> Batches<u8> {
         let (queue, batches) = queue(BOUNDS);
@@ -250,7 +299,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_batch_ends_at_its_rows_or_behind_a_large_write() {
-        let mut batches = queued(|write| Weight::row(if write == 7 { BOUNDS.bytes_max } else { 1 }));
+        let mut batches =
+            queued(|write| Weight::row(if write == 7 { BOUNDS.bytes_max } else { 1 }));
         assert_eq!(batches.next(|_| true).await, [1, 2, 3, 4]);
         assert_eq!(batches.next(|_| true).await, [5, 6, 7]);
         assert!(batches.wait().await, "a closed queue still has these");
@@ -268,7 +318,10 @@ mod tests {
     #[tokio::test]
     async fn the_backlog_of_one_app_delays_another_by_one_batch() {
         let app = |write| Some(AppId::from_bytes([write / 10; 16]));
-        let mut batches = queued(|write| Weight { app: app(write), ..Weight::row(1) });
+        let mut batches = queued(|write| Weight {
+            app: app(write),
+            ..Weight::row(1)
+        });
         assert_eq!(batches.next(|_| true).await, [1, 2, 3, 4]);
         assert_eq!(batches.next(|_| true).await, [10, 5, 6, 7]);
     }
@@ -276,7 +329,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn writes_linger_until_one_is_awaited() {
         let (queue, mut batches) = queue(BOUNDS);
-        queue.submit(Weight { urgency: Urgency::Unawaited, ..Weight::row(1) }, 1).await;
+        queue
+            .submit(
+                Weight {
+                    urgency: Urgency::Unawaited,
+                    ..Weight::row(1)
+                },
+                1,
+            )
+            .await;
         let mut next = Box::pin(batches.next(|_| true));
         assert_eq!(next.as_mut().now_or_never(), None);
         queue.submit(Weight::row(1), 2).await;
@@ -286,7 +347,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_paced_write_waits_only_just_after_a_batch() {
         let (queue, mut batches) = queue(BOUNDS);
-        let paced = Weight { urgency: Urgency::Paced, ..Weight::row(1) };
+        let paced = Weight {
+            urgency: Urgency::Paced,
+            ..Weight::row(1)
+        };
         queue.submit(paced, 1).await;
         assert_eq!(batches.next(|_| true).now_or_never(), Some(vec![1]));
         queue.submit(paced, 2).await;

@@ -41,7 +41,12 @@ impl<T> Inbox<T> {
     #[must_use]
     pub fn new(items_max: usize) -> Self {
         Self {
-            inner: Mutex::new(Inner { items: Vec::new(), actor: None, woken: false, closed: false }),
+            inner: Mutex::new(Inner {
+                items: Vec::new(),
+                actor: None,
+                woken: false,
+                closed: false,
+            }),
             items_max,
         }
     }
@@ -128,7 +133,12 @@ impl<T> Inbox<T> {
 
     /// How many pending items pass the test.
     pub fn count(&self, test: impl Fn(&T) -> bool) -> usize {
-        self.inner.lock().items.iter().filter(|item| test(item)).count()
+        self.inner
+            .lock()
+            .items
+            .iter()
+            .filter(|item| test(item))
+            .count()
     }
 
     #[must_use]

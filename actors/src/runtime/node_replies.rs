@@ -15,13 +15,24 @@ impl<T: Clone> Replies<T> {
     }
 
     /// Calls `send`, which returns how many replies to expect, and returns those that arrive in time.
-    pub async fn collect(&self, number: u64, within: Duration, send: impl FnOnce() -> usize) -> Vec<T> {
+    pub async fn collect(
+        &self,
+        number: u64,
+        within: Duration,
+        send: impl FnOnce() -> usize,
+    ) -> Vec<T> {
         let (sender, mut replies) = watch::channel(Vec::new());
         // Before sending, because a reply may arrive before `send` returns.
         self.0.lock().insert(number, sender);
         let _pending = Pending(self, number);
         let expected = send();
-        drop(tokio::time::timeout(within, replies.wait_for(|replies| replies.len() >= expected)).await);
+        drop(
+            tokio::time::timeout(
+                within,
+                replies.wait_for(|replies| replies.len() >= expected),
+            )
+            .await,
+        );
         replies.borrow().iter().take(expected).cloned().collect()
     }
 

@@ -16,7 +16,10 @@ pub struct Pacer {
 impl Pacer {
     #[must_use]
     pub fn new(environment: &Environment) -> Self {
-        Self { environment: environment.clone(), next_at_us: 0 }
+        Self {
+            environment: environment.clone(),
+            next_at_us: 0,
+        }
     }
 
     /// Lets the next batch run at once.
@@ -26,7 +29,10 @@ impl Pacer {
 
     /// Runs a batch once the pause after the previous one is over.
     pub async fn run<T>(&mut self, batch: impl Future<Output = T>) -> T {
-        if let pause_us @ 1.. = self.next_at_us.saturating_sub(self.environment.monotonic_us()) {
+        if let pause_us @ 1.. = self
+            .next_at_us
+            .saturating_sub(self.environment.monotonic_us())
+        {
             tokio::time::sleep(Duration::from_micros(pause_us)).await;
         }
         let began_us = self.environment.monotonic_us();

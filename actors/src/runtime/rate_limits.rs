@@ -29,7 +29,11 @@ struct Bucket {
 
 impl Bucket {
     fn new(rate: Rate, now_ms: u64) -> Self {
-        Self { rate, tokens: TokenBucket::new(rate, now_ms), untold: 0 }
+        Self {
+            rate,
+            tokens: TokenBucket::new(rate, now_ms),
+            untold: 0,
+        }
     }
 }
 
@@ -39,10 +43,13 @@ const SWEEP_MIN: usize = 1_024;
 impl<K: Eq + Hash> Table<K> {
     fn bucket(&mut self, key: K, rate: Rate, now_ms: u64) -> &mut Bucket {
         if self.buckets.len() >= self.sweep_at {
-            self.buckets.retain(|_, bucket| !bucket.tokens.is_full(bucket.rate, now_ms));
+            self.buckets
+                .retain(|_, bucket| !bucket.tokens.is_full(bucket.rate, now_ms));
             self.sweep_at = (self.buckets.len() * 2).max(SWEEP_MIN);
         }
-        self.buckets.entry(key).or_insert_with(|| Bucket::new(rate, now_ms))
+        self.buckets
+            .entry(key)
+            .or_insert_with(|| Bucket::new(rate, now_ms))
     }
 
     /// Starts a key's bucket anew if it has another rate, as when another node's report has made it.
@@ -58,7 +65,13 @@ impl<K: Eq + Hash> Table<K> {
 impl<K: Eq + Hash> Buckets<K> {
     #[must_use]
     pub fn new(rate: Rate) -> Self {
-        Self { rate, table: Mutex::new(Table { buckets: HashMap::new(), sweep_at: SWEEP_MIN }) }
+        Self {
+            rate,
+            table: Mutex::new(Table {
+                buckets: HashMap::new(),
+                sweep_at: SWEEP_MIN,
+            }),
+        }
     }
 
     /// Takes one token.
@@ -80,7 +93,11 @@ impl<K: Eq + Hash> Buckets<K> {
 
     /// Milliseconds until a token is available; 0 if one is now.
     pub fn wait_ms(&self, key: K, rate: Rate, now_ms: u64) -> u64 {
-        self.table.lock().bucket_at(key, rate, now_ms).tokens.wait_ms(rate, 1, now_ms)
+        self.table
+            .lock()
+            .bucket_at(key, rate, now_ms)
+            .tokens
+            .wait_ms(rate, 1, now_ms)
     }
 
     /// Refunds one token.
@@ -109,7 +126,8 @@ impl<K: Eq + Hash> Buckets<K> {
             .iter_mut()
             .filter(|(_, bucket)| bucket.untold >= rate_report_threshold(bucket.rate, nodes))
             .take(most);
-        much.map(|(key, bucket)| (*key, std::mem::take(&mut bucket.untold))).collect()
+        much.map(|(key, bucket)| (*key, std::mem::take(&mut bucket.untold)))
+            .collect()
     }
 
     /// Tokens a key has left.
@@ -119,7 +137,9 @@ impl<K: Eq + Hash> Buckets<K> {
         table
             .buckets
             .get_mut(key)
-            .map_or(self.rate.burst, |bucket| bucket.tokens.remaining(bucket.rate, now_ms))
+            .map_or(self.rate.burst, |bucket| {
+                bucket.tokens.remaining(bucket.rate, now_ms)
+            })
     }
 
     /// Keys in the table.
@@ -145,7 +165,10 @@ mod tests {
         let mut taken = 0_u32;
         let seconds = 60;
         for at_ms in (0..seconds * 1_000).step_by(5) {
-            taken += nodes.iter().map(|node| u32::from(node.take(7, at_ms).is_ok())).sum::<u32>();
+            taken += nodes
+                .iter()
+                .map(|node| u32::from(node.take(7, at_ms).is_ok()))
+                .sum::<u32>();
             if at_ms % 1_000 == 0 {
                 for (at, node) in nodes.iter().enumerate() {
                     for (key, tokens) in node.untold(nodes.len(), 10) {
@@ -157,10 +180,19 @@ mod tests {
         }
         let allowed = 100 * u32::try_from(seconds).unwrap();
         // Each node begins with a burst, and hears of the others after a second.
-        assert!(taken >= allowed / 2 && taken <= allowed + 3 * 200 + 3 * 100, "{taken} of {allowed}");
+        assert!(
+            taken >= allowed / 2 && taken <= allowed + 3 * 200 + 3 * 100,
+            "{taken} of {allowed}"
+        );
         nodes[0].take(8, 0).unwrap();
-        assert!(nodes[0].untold(3, 10).iter().all(|(key, _)| *key != 8), "what is little is not told");
-        assert!(nodes[0].untold(1_000, 10).contains(&(8, 1)), "nor forgotten");
+        assert!(
+            nodes[0].untold(3, 10).iter().all(|(key, _)| *key != 8),
+            "what is little is not told"
+        );
+        assert!(
+            nodes[0].untold(1_000, 10).contains(&(8, 1)),
+            "nor forgotten"
+        );
     }
 
     #[test]
@@ -172,6 +204,9 @@ mod tests {
         for key in 10..5_000_u64 {
             buckets.take(key, key * 10_000).unwrap();
         }
-        assert!(buckets.len() <= SWEEP_MIN + 1, "all but the newest were full again by then");
+        assert!(
+            buckets.len() <= SWEEP_MIN + 1,
+            "all but the newest were full again by then"
+        );
     }
 }

@@ -92,7 +92,9 @@ impl<T: Send + 'static, E: From<Unanswered> + Send + 'static> Reply<T, E> {
     pub fn channel() -> (Self, impl Future<Output = Result<T, E>> + Send) {
         let (sender, receiver) = oneshot::channel();
         let reply = Self::new(|result| drop(sender.send(result)));
-        (reply, async { receiver.await.unwrap_or_else(|_| Err(Unanswered.into())) })
+        (reply, async {
+            receiver.await.unwrap_or_else(|_| Err(Unanswered.into()))
+        })
     }
 
     /// Keeps a share or permit until just before the reply is sent.
@@ -107,7 +109,9 @@ impl<T: Send + 'static, E: From<Unanswered> + Send + 'static> Reply<T, E> {
 
 impl<T: Send + 'static> Reply<T> {
     pub fn refuse_all(replies: Vec<Self>, refusal: &Refusal) {
-        replies.into_iter().for_each(|reply| reply.send(Err(refusal.clone())));
+        replies
+            .into_iter()
+            .for_each(|reply| reply.send(Err(refusal.clone())));
     }
 
     /// The reply to a push on a channel. The replies of one transaction share few writes.
@@ -139,6 +143,9 @@ mod tests {
         reply().holding(()).send(Ok(7));
         drop(reply().holding(()));
         reply().cancel();
-        assert_eq!(Vec::from_iter(results.try_iter()), [Ok(7), Err(ErrorCode::Internal.into())]);
+        assert_eq!(
+            Vec::from_iter(results.try_iter()),
+            [Ok(7), Err(ErrorCode::Internal.into())]
+        );
     }
 }

@@ -48,13 +48,19 @@ pub trait Rules: Send + Sync + 'static {
     async fn load(&self, id: Self::Id) -> StoreResult<Self::Record>;
 
     /// Computes a command's effect and reply. Must be pure.
-    fn decide(&self, record: &Self::Record, command: &Self::Command, now: Timestamp) -> Decision<Self>;
+    fn decide(
+        &self,
+        record: &Self::Record,
+        command: &Self::Command,
+        now: Timestamp,
+    ) -> Decision<Self>;
 
     /// Stores a change if the record still matches `before`. Returns the updated record.
     ///
     /// # Errors
     /// [`crate::ports::store::StoreError::Conflict`]: it has changed since it was read.
-    async fn save(&self, before: &Self::Record, change: &Self::Change) -> StoreResult<Self::Record>;
+    async fn save(&self, before: &Self::Record, change: &Self::Change)
+    -> StoreResult<Self::Record>;
 
     /// Notifies the parties of a committed change.
     fn tell(&self, after: &Self::Record, change: &Self::Change);
@@ -76,17 +82,26 @@ pub struct Decision<R: Rules + ?Sized> {
 impl<R: Rules + ?Sized> Decision<R> {
     #[must_use]
     pub const fn unchanged(answer: R::Answer) -> Self {
-        Self { change: None, answer: Ok(answer) }
+        Self {
+            change: None,
+            answer: Ok(answer),
+        }
     }
 
     /// Rejects the command without changing the record.
     pub fn refused(refusal: impl Into<Refusal>) -> Self {
-        Self { change: None, answer: Err(refusal.into()) }
+        Self {
+            change: None,
+            answer: Err(refusal.into()),
+        }
     }
 
     #[must_use]
     pub const fn changed(change: R::Change, answer: R::Answer) -> Self {
-        Self { change: Some(change), answer: Ok(answer) }
+        Self {
+            change: Some(change),
+            answer: Ok(answer),
+        }
     }
 }
 
@@ -124,7 +139,13 @@ impl<R: Rules> Sessions<R> {
     /// `live_max` limits the concurrent actors on this node.
     pub fn new(rules: R, live_max: Limit, environment: Environment, metrics: Arc<Metrics>) -> Self {
         let dynamic_supervisor = DynamicSupervisor::new(R::NAME, R::NAME, metrics);
-        Self(Arc::new(Registry { rules, live: Mutex::default(), live_max, dynamic_supervisor, environment }))
+        Self(Arc::new(Registry {
+            rules,
+            live: Mutex::default(),
+            live_max,
+            dynamic_supervisor,
+            environment,
+        }))
     }
 
     /// The child spec of these actors' supervisor.
@@ -153,7 +174,11 @@ impl<R: Rules> Sessions<R> {
     /// unavailable.
     pub async fn ask(&self, id: R::Id, command: R::Command) -> Result<R::Answer, Refusal> {
         let (reply, answer) = Reply::channel();
-        let mut asked = PendingCommand { command, reply, span: Span::current() };
+        let mut asked = PendingCommand {
+            command,
+            reply,
+            span: Span::current(),
+        };
         loop {
             let (inbox, is_new) = self.inbox(id)?;
             let pushed = inbox.push(asked);
@@ -185,10 +210,12 @@ impl<R: Rules> Sessions<R> {
                 static FAILURES: FailureLog = FailureLog::new("due deadlines");
                 let refusal = sessions.ask(id, sessions.0.rules.when_due()).await.err();
                 // Other refusals mean that the record has ended or was deleted meanwhile.
-                let failure =
-                    refusal.filter(|refusal| refusal.code.retryable() || refusal.code == ErrorCode::Internal);
-                FAILURES
-                    .note(failure.map_or(Ok(()), |refusal| Err(format!("{} {id:?}: {refusal}", R::NAME))));
+                let failure = refusal.filter(|refusal| {
+                    refusal.code.retryable() || refusal.code == ErrorCode::Internal
+                });
+                FAILURES.note(failure.map_or(Ok(()), |refusal| {
+                    Err(format!("{} {id:?}: {refusal}", R::NAME))
+                }));
             });
         }
         while asking.join_next().await.is_some() {}
@@ -210,11 +237,24 @@ impl<R: Rules> Sessions<R> {
 
     async fn start(&self, id: R::Id, inbox: &Waiting<R>) -> Result<(), Refusal> {
         // The guard removes the registry entry on every path, including cancellation of the caller.
-        let life = RegistryGuard { registry: self.0.clone(), id, inbox: inbox.clone() };
-        let supervisor = self.0.dynamic_supervisor.supervisor().ok_or(ErrorCode::Draining)?;
-        Actor::spawn_linked(None, SessionActor(std::marker::PhantomData), life, supervisor)
-            .await
-            .map_err(|_| Refusal::new(ErrorCode::Internal))?;
+        let life = RegistryGuard {
+            registry: self.0.clone(),
+            id,
+            inbox: inbox.clone(),
+        };
+        let supervisor = self
+            .0
+            .dynamic_supervisor
+            .supervisor()
+            .ok_or(ErrorCode::Draining)?;
+        Actor::spawn_linked(
+            None,
+            SessionActor(std::marker::PhantomData),
+            life,
+            supervisor,
+        )
+        .await
+        .map_err(|_| Refusal::new(ErrorCode::Internal))?;
         Ok(())
     }
 }
@@ -229,7 +269,10 @@ struct RegistryGuard<R: Rules> {
 impl<R: Rules> Drop for RegistryGuard<R> {
     fn drop(&mut self) {
         let mut live = self.registry.live.lock();
-        if live.get(&self.id).is_some_and(|known| Arc::ptr_eq(known, &self.inbox)) {
+        if live
+            .get(&self.id)
+            .is_some_and(|known| Arc::ptr_eq(known, &self.inbox))
+        {
             live.remove(&self.id);
         }
         drop(live);

@@ -51,7 +51,11 @@ impl Holder for Tenant {
     }
 
     fn group(&self) -> Option<Self> {
-        if let Self::EndUser(owner, _) = self { Some(Self::User(*owner)) } else { None }
+        if let Self::EndUser(owner, _) = self {
+            Some(Self::User(*owner))
+        } else {
+            None
+        }
     }
 }
 
@@ -94,7 +98,10 @@ impl<K: Holder> Pool<K> {
     /// True for a holder that is no member, or holds nothing yet.
     fn fits_member(&self, usage: &Usage<K>, holder: K, amount: usize) -> bool {
         let part = self.each.unwrap_or(self.capacity / 2) / MEMBERS_PER_SHARE;
-        let own = holder.group().and_then(|_| usage.by_holder.get(&holder).copied()).unwrap_or(0);
+        let own = holder
+            .group()
+            .and_then(|_| usage.by_holder.get(&holder).copied())
+            .unwrap_or(0);
         own == 0 || own + amount <= part
     }
 
@@ -102,13 +109,19 @@ impl<K: Holder> Pool<K> {
         if !self.fits_member(usage, holder, amount) {
             return false;
         }
-        let own = usage.by_holder.get(&holder.group().unwrap_or(holder)).copied().unwrap_or(0);
+        let own = usage
+            .by_holder
+            .get(&holder.group().unwrap_or(holder))
+            .copied()
+            .unwrap_or(0);
         let of_rank = usage.by_rank[holder.rank()];
         let free = self.free(usage);
         let fits = match self.each {
             Some(each) => amount <= free && (own == 0 || own + amount <= each),
             None if of_rank == 0 => amount <= free,
-            None => own + amount <= free.min((self.capacity >> holder.rank()).saturating_sub(of_rank)),
+            None => {
+                own + amount <= free.min((self.capacity >> holder.rank()).saturating_sub(of_rank))
+            }
         };
         if fits {
             hold(usage, holder, amount);
@@ -122,7 +135,11 @@ struct InLine<'a, K: Holder>(&'a Pool<K>, K, Option<Arc<Line>>);
 
 impl<'a, K: Holder> InLine<'a, K> {
     fn join(pool: &'a Pool<K>, usage: &mut Usage<K>, holder: K) -> Self {
-        Self(pool, holder, Some(usage.lines.entry(holder).or_default().clone()))
+        Self(
+            pool,
+            holder,
+            Some(usage.lines.entry(holder).or_default().clone()),
+        )
     }
 
     async fn until_first(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
@@ -133,7 +150,11 @@ impl<'a, K: Holder> InLine<'a, K> {
 impl<K: Holder> Drop for InLine<'_, K> {
     fn drop(&mut self) {
         let mut usage = self.0.usage.lock();
-        if self.2.take().is_some_and(|line| Arc::strong_count(&line) == 2) {
+        if self
+            .2
+            .take()
+            .is_some_and(|line| Arc::strong_count(&line) == 2)
+        {
             usage.lines.remove(&self.1);
         }
     }
@@ -158,8 +179,17 @@ impl<K: Holder> Shares<K> {
     }
 
     fn with(capacity: usize, each: Option<usize>) -> Self {
-        let usage = Mutex::new(Usage { by_holder: HashMap::new(), by_rank: [0; 3], lines: HashMap::new() });
-        Self(Arc::new(Pool { capacity, each, usage, released: Notify::new() }))
+        let usage = Mutex::new(Usage {
+            by_holder: HashMap::new(),
+            by_rank: [0; 3],
+            lines: HashMap::new(),
+        });
+        Self(Arc::new(Pool {
+            capacity,
+            each,
+            usage,
+            released: Notify::new(),
+        }))
     }
 
     /// An amount above the capacity counts as the whole capacity.
@@ -170,14 +200,20 @@ impl<K: Holder> Shares<K> {
 
     fn take_in(&self, usage: &mut Usage<K>, holder: K, amount: usize) -> Option<Share<K>> {
         let amount = amount.min(self.0.capacity);
-        self.0.add(usage, holder, amount).then(|| Share { pool: self.0.clone(), holder, amount })
+        self.0.add(usage, holder, amount).then(|| Share {
+            pool: self.0.clone(),
+            holder,
+            amount,
+        })
     }
 
     /// Waits for room, behind the holder's earlier calls.
     pub async fn take(&self, holder: K, amount: usize) -> Share<K> {
         let line = {
             let mut usage = self.0.usage.lock();
-            if !holder.with_group().any(|holder| usage.lines.contains_key(&holder))
+            if !holder
+                .with_group()
+                .any(|holder| usage.lines.contains_key(&holder))
                 && let Some(share) = self.take_in(&mut usage, holder, amount)
             {
                 return share;
@@ -190,10 +226,17 @@ impl<K: Holder> Shares<K> {
 
     /// Like [`Self::take`], but gives up once the holder's line has stood still for `timeout`. A deadline for the whole
     /// wait would refuse the end of a burst on a slow machine, though all before it passed.
-    pub async fn take_unless_stuck(&self, holder: K, amount: usize, timeout: Duration) -> Option<Share<K>> {
+    pub async fn take_unless_stuck(
+        &self,
+        holder: K,
+        amount: usize,
+        timeout: Duration,
+    ) -> Option<Share<K>> {
         let served = || -> u64 {
             let usage = self.0.usage.lock();
-            let lines = holder.with_group().filter_map(|holder| usage.lines.get(&holder));
+            let lines = holder
+                .with_group()
+                .filter_map(|holder| usage.lines.get(&holder));
             lines.map(|line| line.served.load(Ordering::Relaxed)).sum()
         };
         let mut taking = pin!(self.take(holder, amount));
@@ -213,15 +256,22 @@ impl<K: Holder> Shares<K> {
         let _first = line.until_first().await;
         let mut of_group = None;
         if let Some(group) = holder.group() {
-            self.until(|usage| self.0.fits_member(usage, holder, amount).then_some(())).await;
+            self.until(|usage| self.0.fits_member(usage, holder, amount).then_some(()))
+                .await;
             of_group = Some(InLine::join(&self.0, &mut self.0.usage.lock(), group));
         }
         let _first_of_group = match &of_group {
             Some(line) => line.until_first().await,
             None => None,
         };
-        let share = self.until(|usage| self.take_in(usage, holder, amount)).await;
-        for line in of_group.iter().chain([&line]).filter_map(|place| place.2.as_ref()) {
+        let share = self
+            .until(|usage| self.take_in(usage, holder, amount))
+            .await;
+        for line in of_group
+            .iter()
+            .chain([&line])
+            .filter_map(|place| place.2.as_ref())
+        {
             line.served.fetch_add(1, Ordering::Relaxed);
         }
         share
@@ -315,7 +365,10 @@ mod tests {
             strangers.extend(fill(&shares, Tenant::Anonymous([10, 0, 0, n].into())));
             strangers.extend(fill(&shares, Tenant::Ownerless([10, 0, 0, n].into())));
         }
-        assert_eq!((strangers.len(), fill(&shares, user(2)).len()), (64 + 128, 32));
+        assert_eq!(
+            (strangers.len(), fill(&shares, user(2)).len()),
+            (64 + 128, 32)
+        );
     }
 
     #[test]
@@ -351,13 +404,22 @@ mod tests {
         let shares = Shares::fixed(1, 100);
         let began = tokio::time::Instant::now();
         let served_at = async |n| {
-            let end_user = Tenant::EndUser(UserId::from_bytes([1; 16]), CredentialId::from_bytes([n; 16]));
-            let _share = shares.take_unless_stuck(end_user, 1, Duration::from_secs(30)).await.unwrap();
+            let end_user = Tenant::EndUser(
+                UserId::from_bytes([1; 16]),
+                CredentialId::from_bytes([n; 16]),
+            );
+            let _share = shares
+                .take_unless_stuck(end_user, 1, Duration::from_secs(30))
+                .await
+                .unwrap();
             let at = began.elapsed().as_secs();
             tokio::time::sleep(Duration::from_secs(20)).await;
             at
         };
-        assert_eq!(join_all([1, 1, 1, 2, 3].map(&served_at)).await, [0, 60, 80, 20, 40]);
+        assert_eq!(
+            join_all([1, 1, 1, 2, 3].map(&served_at)).await,
+            [0, 60, 80, 20, 40]
+        );
         assert!(shares.0.usage.lock().lines.is_empty());
     }
 
@@ -365,7 +427,10 @@ mod tests {
     async fn a_holder_waits_in_order_and_leaves_nothing_behind() {
         let (shares, tenant) = (Shares::fixed(10, 100), Tenant::OPERATOR);
         let mut held = shares.take(tenant, 8).await;
-        let (mut large, mut small) = (Box::pin(shares.take(tenant, 5)), Box::pin(shares.take(tenant, 1)));
+        let (mut large, mut small) = (
+            Box::pin(shares.take(tenant, 5)),
+            Box::pin(shares.take(tenant, 1)),
+        );
         assert!((&mut large).now_or_never().is_none() && (&mut small).now_or_never().is_none());
         assert!(held.resize(4));
         let both = (large.await, small.await);

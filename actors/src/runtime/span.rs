@@ -32,7 +32,11 @@ impl Span {
 
     #[must_use]
     pub const fn trace(self) -> Option<TraceParent> {
-        if let Self::Request(_, trace) = self { trace } else { None }
+        if let Self::Request(_, trace) = self {
+            trace
+        } else {
+            None
+        }
     }
 
     /// Unchanged without a trace.
@@ -57,7 +61,11 @@ impl Span {
 /// The id of the request that is being handled.
 #[must_use]
 pub fn request_id() -> RequestId {
-    if let Span::Request(id, _) = Span::current() { id } else { RequestId::default() }
+    if let Span::Request(id, _) = Span::current() {
+        id
+    } else {
+        RequestId::default()
+    }
 }
 
 /// Spawns a task that logs under the current span.

@@ -36,7 +36,10 @@ impl ChildSpec {
             let spawned = Actor::spawn_linked(None, actor(), state.clone(), supervisor);
             Box::pin(async move { Ok(spawned.await?.0.get_cell()) })
         };
-        Self { name, start: Box::new(start) }
+        Self {
+            name,
+            start: Box::new(start),
+        }
     }
 }
 
@@ -60,11 +63,21 @@ impl Actor for Supervisor {
     type State = HashMap<ActorId, Child>;
     type Arguments = Vec<ChildSpec>;
 
-    async fn pre_start(&self, myself: ActorRef<Wake>, specs: Vec<ChildSpec>) -> ActorResult<Self::State> {
+    async fn pre_start(
+        &self,
+        myself: ActorRef<Wake>,
+        specs: Vec<ChildSpec>,
+    ) -> ActorResult<Self::State> {
         let mut children = HashMap::new();
         for spec in specs {
             let cell = (spec.start)(myself.get_cell()).await?;
-            children.insert(cell.get_id(), Child { spec, crashed_at_ms: Vec::new() });
+            children.insert(
+                cell.get_id(),
+                Child {
+                    spec,
+                    crashed_at_ms: Vec::new(),
+                },
+            );
         }
         Ok(children)
     }
@@ -75,15 +88,28 @@ impl Actor for Supervisor {
         event: SupervisionEvent,
         children: &mut Self::State,
     ) -> ActorResult {
-        let SupervisionEvent::ActorFailed(cell, error) = event else { return Ok(()) };
-        let Some(mut child) = children.remove(&cell.get_id()) else { return Ok(()) };
+        let SupervisionEvent::ActorFailed(cell, error) = event else {
+            return Ok(());
+        };
+        let Some(mut child) = children.remove(&cell.get_id()) else {
+            return Ok(());
+        };
         tracing::error!(actor = child.spec.name, %error, "actor crashed; starting it again");
-        self.metrics.crashes.get_or_create(&[("kind", child.spec.name)]).inc();
+        self.metrics
+            .crashes
+            .get_or_create(&[("kind", child.spec.name)])
+            .inc();
         let now_ms = self.environment.monotonic_ms();
-        child.crashed_at_ms.retain(|at| now_ms.saturating_sub(*at) < CRASH_WINDOW_MS);
+        child
+            .crashed_at_ms
+            .retain(|at| now_ms.saturating_sub(*at) < CRASH_WINDOW_MS);
         child.crashed_at_ms.push(now_ms);
         if child.crashed_at_ms.len() > CRASHES_MAX {
-            return Err(format!("{} crashed {CRASHES_MAX} times within a minute", child.spec.name).into());
+            return Err(format!(
+                "{} crashed {CRASHES_MAX} times within a minute",
+                child.spec.name
+            )
+            .into());
         }
         let cell = (child.spec.start)(myself.get_cell()).await?;
         children.insert(cell.get_id(), child);
@@ -107,7 +133,12 @@ impl DynamicSupervisor {
     /// Does not start the actor; see [`Self::child`]. `kind` labels the children in logs and metrics.
     #[must_use]
     pub fn new(name: &'static str, kind: &'static str, metrics: Arc<Metrics>) -> Self {
-        Self(Arc::new(DynamicSupervisorState { name, kind, cell: RwLock::default(), metrics }))
+        Self(Arc::new(DynamicSupervisorState {
+            name,
+            kind,
+            cell: RwLock::default(),
+            metrics,
+        }))
     }
 
     #[must_use]

@@ -17,7 +17,11 @@ pub(crate) trait Worker: Send + Sync + 'static {
     fn attach(&self, actor: ActorRef<Wake>);
 
     /// Processes all pending items.
-    fn drain_inbox(self: &Arc<Self>, actor: &ActorRef<Wake>, wake: Wake) -> impl Future<Output = ()> + Send;
+    fn drain_inbox(
+        self: &Arc<Self>,
+        actor: &ActorRef<Wake>,
+        wake: Wake,
+    ) -> impl Future<Output = ()> + Send;
 }
 
 /// The child spec of the actor that runs `worker`.

@@ -24,7 +24,11 @@ pub struct Delegation {
 impl Delegation {
     #[must_use]
     pub fn declarer(&self) -> Declarer<'_> {
-        Declarer { client: &self.client, owner: self.owner.clone(), by: Some((self.task, self.tags.clone())) }
+        Declarer {
+            client: &self.client,
+            owner: self.owner.clone(),
+            by: Some((self.task, self.tags.clone())),
+        }
     }
 
     /// The request as the client would send it.
@@ -32,9 +36,15 @@ impl Delegation {
         if request.instruction.is_none() {
             let message = "is missing. To add a conversation turn from a worker, put the text in \
                 `instruction` instead of `message`";
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "instruction", message));
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "instruction",
+                message,
+            ));
         }
-        if request.external_client.is_some() && request.external_client != self.owner.external_client {
+        if request.external_client.is_some()
+            && request.external_client != self.owner.external_client
+        {
             return Err(Refusal::field(
                 ErrorCode::Forbidden,
                 "external_client",
@@ -42,7 +52,9 @@ impl Delegation {
                  `external_client`",
             ));
         }
-        request.external_client.clone_from(&self.owner.external_client);
+        request
+            .external_client
+            .clone_from(&self.owner.external_client);
         request.tags = Some(request.tags.unwrap_or_default().inheriting(&self.tags)?);
         Ok(request)
     }
@@ -54,7 +66,13 @@ impl Schedules {
         let store = &self.context.store;
         let task = store.task_without_input(id).await?;
         let budget_root = task.budget_root();
-        if let Some(chain) = self.access.root_of(task).await?.queue.and_then(|record| record.post_chain) {
+        if let Some(chain) = self
+            .access
+            .root_of(task)
+            .await?
+            .queue
+            .and_then(|record| record.post_chain)
+        {
             let used = if chain.is_long() {
                 store.usage_of_tagged_trees(chain.tag_id()).await?
             } else {
@@ -62,9 +80,13 @@ impl Schedules {
             };
             return chain.extended(&used).map(Some);
         }
-        let Some(origin) = budget_root else { return Ok(None) };
+        let Some(origin) = budget_root else {
+            return Ok(None);
+        };
         let task = store.task_without_input(origin).await?;
-        Ok(task.budget().map(|(budget, waits)| PostChain::new(origin, budget.total(waits))))
+        Ok(task
+            .budget()
+            .map(|(budget, waits)| PostChain::new(origin, budget.total(waits))))
     }
 
     pub async fn delegation(&self, worker: &Agent, id: TaskId) -> Result<Delegation, Refusal> {
@@ -79,13 +101,32 @@ impl Schedules {
         }
         let conversation = match root.turn_of() {
             Some(id) => {
-                let deleted =
-                    || Refusal::saying(ErrorCode::TaskNotActive, "the task's conversation was deleted");
-                Some(self.store().conversation(id).await?.ok_or_else(deleted)?.name)
+                let deleted = || {
+                    Refusal::saying(
+                        ErrorCode::TaskNotActive,
+                        "the task's conversation was deleted",
+                    )
+                };
+                Some(
+                    self.store()
+                        .conversation(id)
+                        .await?
+                        .ok_or_else(deleted)?
+                        .name,
+                )
             }
             None => None,
         };
-        let owner = ConversationOwner { client: client.id, external_client: root.external_client };
-        Ok(Delegation { client, owner, conversation, task: id, tags: root.tags })
+        let owner = ConversationOwner {
+            client: client.id,
+            external_client: root.external_client,
+        };
+        Ok(Delegation {
+            client,
+            owner,
+            conversation,
+            task: id,
+            tags: root.tags,
+        })
     }
 }

@@ -54,8 +54,14 @@ impl Schedules {
         let mut may_be_more = cursor.is_some();
         while environment.monotonic_ms() < end_ms {
             let after = cursor.take();
-            let due = self.store().due_schedules(environment.now(), after, FIRED_AT_ONCE).await?;
-            let next = due.last().map(|(place, _)| *place).filter(|_| due.len() == FIRED_AT_ONCE);
+            let due = self
+                .store()
+                .due_schedules(environment.now(), after, FIRED_AT_ONCE)
+                .await?;
+            let next = due
+                .last()
+                .map(|(place, _)| *place)
+                .filter(|_| due.len() == FIRED_AT_ONCE);
             *cursor = next;
             let schedules = due.into_iter().map(|(_, stored)| stored).collect();
             let has_fired = pacer.run(Box::pin(self.fire_due(schedules))).await?;
@@ -71,7 +77,9 @@ impl Schedules {
     /// starve, because each declaration changes the version that the sweep has read.
     pub(super) async fn fire_overdue(&self, id: ScheduleId) -> Result<(), Refusal> {
         for _ in 0..TRIES_WHEN_OVERDUE {
-            let Some(stored) = if_found(self.store().schedule(id).await)? else { break };
+            let Some(stored) = if_found(self.store().schedule(id).await)? else {
+                break;
+            };
             if !stored.schedule.is_overdue(self.context.environment.now())
                 || Box::pin(self.fire_due(vec![stored])).await?
             {
@@ -89,9 +97,15 @@ impl Schedules {
         let mut firings = Vec::new();
         for mut stored in due {
             match stored.schedule.advance(self.context.environment.now()) {
-                Some(_) if !self.take_room(&stored.schedule, &mut clients, &mut rooms).await? => {}
+                Some(_)
+                    if !self
+                        .take_room(&stored.schedule, &mut clients, &mut rooms)
+                        .await? => {}
                 Some(due_at) => firings.push(self.prepare(stored, due_at, &mut clients).await?),
-                None => firings.push(Firing { schedule: stored.schedule, start: None }),
+                None => firings.push(Firing {
+                    schedule: stored.schedule,
+                    start: None,
+                }),
             }
         }
         if firings.is_empty() {
@@ -109,10 +123,16 @@ impl Schedules {
         }
     }
 
-    async fn client<'a>(&self, schedule: &Schedule, clients: &'a mut Clients) -> StoreResult<&'a Agent> {
+    async fn client<'a>(
+        &self,
+        schedule: &Schedule,
+        clients: &'a mut Clients,
+    ) -> StoreResult<&'a Agent> {
         Ok(match clients.entry(schedule.owner.client) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(unknown) => unknown.insert(self.store().agent(schedule.owner.client).await?),
+            Entry::Vacant(unknown) => {
+                unknown.insert(self.store().agent(schedule.owner.client).await?)
+            }
         })
     }
 
@@ -142,8 +162,14 @@ impl Schedules {
     pub async fn run(&self, id: ScheduleId) -> Result<Run, Refusal> {
         for _ in 0..TRIES_BY_HAND {
             let stored = self.store().schedule(id).await?;
-            let firing = self.prepare(stored, self.context.environment.now(), &mut Clients::new()).await?;
-            if let Some(run) = self.apply_one(firing).await?.and_then(|fired| fired.runs.into_iter().next()) {
+            let firing = self
+                .prepare(stored, self.context.environment.now(), &mut Clients::new())
+                .await?;
+            if let Some(run) = self
+                .apply_one(firing)
+                .await?
+                .and_then(|fired| fired.runs.into_iter().next())
+            {
                 return Ok(run);
             }
             tokio::time::sleep(PAUSE_BETWEEN_TRIES).await;
@@ -156,7 +182,10 @@ impl Schedules {
 
     async fn prepare(
         &self,
-        StoredSchedule { mut schedule, open_task }: StoredSchedule,
+        StoredSchedule {
+            mut schedule,
+            open_task,
+        }: StoredSchedule,
         due_at: Timestamp,
         clients: &mut Clients,
     ) -> Result<Firing, Refusal> {
@@ -179,7 +208,10 @@ impl Schedules {
             },
         };
         schedule.note(run, self.context.environment.now());
-        Ok(Firing { schedule, start: None })
+        Ok(Firing {
+            schedule,
+            start: None,
+        })
     }
 
     async fn build(&self, schedule: &Schedule, clients: &mut Clients) -> Result<Task, Refusal> {
@@ -191,15 +223,26 @@ impl Schedules {
             ));
         }
         let external_client = schedule.owner.external_client.clone();
-        let request = TaskRequest { external_client, ..schedule.definition.task()? };
-        let task = self.factory.build(client, request, None, Some(Links::default())).await?;
+        let request = TaskRequest {
+            external_client,
+            ..schedule.definition.task()?
+        };
+        let task = self
+            .factory
+            .build(client, request, None, Some(Links::default()))
+            .await?;
         self.admission.admit(&task).await?;
         Ok(task)
     }
 
     /// Returns the schedules that have not changed since they were read, and so were fired.
     async fn apply(&self, firings: Vec<Firing>) -> StoreResult<Vec<Schedule>> {
-        Ok(Box::pin(self.batches.apply(Batch { firings, ..Batch::default() })).await?.fired)
+        Ok(Box::pin(self.batches.apply(Batch {
+            firings,
+            ..Batch::default()
+        }))
+        .await?
+        .fired)
     }
 
     /// If the store refuses the task, the run is stored as refused.
@@ -208,9 +251,23 @@ impl Schedules {
             Ok(mut fired) => return Ok(fired.pop()),
             Err(error) => Refusal::from(error),
         };
-        let Firing { mut schedule, start } = firing;
-        let Some(start) = start.filter(|_| !is_passing(&refusal)) else { return Err(refusal) };
-        schedule.note(Run::refused(start.due_at(), &refusal), self.context.environment.now());
-        Ok(self.apply(vec![Firing { schedule, start: None }]).await?.pop())
+        let Firing {
+            mut schedule,
+            start,
+        } = firing;
+        let Some(start) = start.filter(|_| !is_passing(&refusal)) else {
+            return Err(refusal);
+        };
+        schedule.note(
+            Run::refused(start.due_at(), &refusal),
+            self.context.environment.now(),
+        );
+        Ok(self
+            .apply(vec![Firing {
+                schedule,
+                start: None,
+            }])
+            .await?
+            .pop())
     }
 }

@@ -78,19 +78,31 @@ impl Schedules {
             Err(StoreError::NotFound) => None,
             found => Some(found?),
         };
-        let warnings = request.reconcile(stored.as_ref().map(|stored| &stored.definition.timing), now)?;
+        let warnings =
+            request.reconcile(stored.as_ref().map(|stored| &stored.definition.timing), now)?;
         let (definition, task) = request.read(tags.unwrap_or_default(), now, &context.limits)?;
         // A mistake in the terms would otherwise show only at the first run.
-        QueueRecord::requested(&task, client.owner, now).map_err(|refusal| refusal.below("task"))?;
-        match self.admission.provider_if_named(client, task.provider_agent_id).await {
-            Err(refusal) if refusal.code != ErrorCode::AgentUnavailable => return Err(refusal.below("task")),
+        QueueRecord::requested(&task, client.owner, now)
+            .map_err(|refusal| refusal.below("task"))?;
+        match self
+            .admission
+            .provider_if_named(client, task.provider_agent_id)
+            .await
+        {
+            Err(refusal) if refusal.code != ErrorCode::AgentUnavailable => {
+                return Err(refusal.below("task"));
+            }
             _ => {}
         }
         let schedule = Schedule::new(owner, name, definition, now)?;
         // An older node would neither fire it nor erase it.
         context
             .upgrades
-            .require(if task.limits_prices() { Feature::PaidWork } else { Feature::StepRecords })
+            .require(if task.limits_prices() {
+                Feature::PaidWork
+            } else {
+                Feature::StepRecords
+            })
             .await?;
         if schedule.latest_at().is_some() {
             // An older node would postpone the run beyond that time.
@@ -99,12 +111,21 @@ impl Schedules {
         match stored {
             // Programs declare their schedules at every start, also when their quota is used up.
             Some(stored) if stored.definition == schedule.definition => {
-                return Ok(ScheduleView { warnings, ..stored.view() });
+                return Ok(ScheduleView {
+                    warnings,
+                    ..stored.view()
+                });
             }
             Some(stored) if stored.is_overdue(now) => Box::pin(self.fire_overdue(id)).await?,
             _ => {}
         }
-        context.quotas.admit(client.owner, RECORD_BYTES + schedule.definition.task.as_bytes().len()).await?;
+        context
+            .quotas
+            .admit(
+                client.owner,
+                RECORD_BYTES + schedule.definition.task.as_bytes().len(),
+            )
+            .await?;
         let declaration = Declaration {
             schedule,
             by,
@@ -112,24 +133,37 @@ impl Schedules {
             per_end_user: limit!(context.limits, schedules_per_end_user_max),
         };
         let declared = self.store().declare_schedule(declaration).await??;
-        Ok(ScheduleView { warnings, ..declared.view() })
+        Ok(ScheduleView {
+            warnings,
+            ..declared.view()
+        })
     }
 
     pub async fn get(&self, id: ScheduleId) -> StoreResult<Schedule> {
         Ok(self.store().schedule(id).await?.schedule)
     }
 
-    pub async fn list(&self, owner: ConversationOwner, page: PageRequest) -> StoreResult<Page<Schedule>> {
+    pub async fn list(
+        &self,
+        owner: ConversationOwner,
+        page: PageRequest,
+    ) -> StoreResult<Page<Schedule>> {
         self.store().schedules(owner, page).await
     }
 
     pub async fn set_paused(&self, id: ScheduleId, is_paused: bool) -> StoreResult<Schedule> {
-        self.store().pause_schedule(id, is_paused, self.context.environment.now()).await
+        self.store()
+            .pause_schedule(id, is_paused, self.context.environment.now())
+            .await
     }
 
     /// The tasks that it has started go on.
     pub async fn delete(&self, id: ScheduleId) -> StoreResult<()> {
-        match self.store().delete_schedules(ScheduleSelection::One(id)).await? {
+        match self
+            .store()
+            .delete_schedules(ScheduleSelection::One(id))
+            .await?
+        {
             0 => Err(StoreError::NotFound),
             _ => Ok(()),
         }

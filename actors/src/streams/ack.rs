@@ -37,7 +37,11 @@ pub(super) struct Peer {
 
 impl Peer {
     pub fn tell(&self, what: StreamPeerMessage) -> bool {
-        let message = StreamMessage { task: self.task, follow: self.follow, what };
+        let message = StreamMessage {
+            task: self.task,
+            follow: self.follow,
+            what,
+        };
         self.cluster.send(&self.node, Message::Stream(message))
     }
 
@@ -58,17 +62,29 @@ impl Ack {
     #[must_use]
     pub fn request(received_at_ms: u64) -> (Self, oneshot::Receiver<Result<u64, Refusal>>) {
         let (sender, receiver) = oneshot::channel();
-        (Self { reply: ReplyTo::to(To::Request(sender)), received_at_ms }, receiver)
+        (
+            Self {
+                reply: ReplyTo::to(To::Request(sender)),
+                received_at_ms,
+            },
+            receiver,
+        )
     }
 
     #[must_use]
     pub fn push(outlet: Arc<Outlet>, reference: Ref, received_at_ms: u64) -> Self {
-        Self { reply: ReplyTo::to(To::Push { outlet, reference }), received_at_ms }
+        Self {
+            reply: ReplyTo::to(To::Push { outlet, reference }),
+            received_at_ms,
+        }
     }
 
     /// For a chunk that a peer forwarded as request `number`.
     pub(super) fn peer(peer: Peer, number: u64, received_at_ms: u64) -> Self {
-        Self { reply: ReplyTo::to(To::Peer { peer, number }), received_at_ms }
+        Self {
+            reply: ReplyTo::to(To::Peer { peer, number }),
+            received_at_ms,
+        }
     }
 
     /// Whether another node waits for this acknowledgement.
@@ -108,7 +124,9 @@ impl Requester for To {
             To::Push { outlet, reference } => {
                 match result {
                     Ok(seq) => outlet.reply_soon_with(&reference, Status::Ok, &seq_response(seq)),
-                    Err(refusal) => outlet.reply_soon(&reference, Status::Error, &refusal.response()),
+                    Err(refusal) => {
+                        outlet.reply_soon(&reference, Status::Error, &refusal.response())
+                    }
                 };
             }
             To::Peer { peer, number } => {
@@ -124,7 +142,12 @@ impl Requester for To {
 }
 
 fn seq_response(seq: u64) -> Vec<u8> {
-    [br#"{"seq":"#, itoa::Buffer::new().format(seq).as_bytes(), b"}"].concat()
+    [
+        br#"{"seq":"#,
+        itoa::Buffer::new().format(seq).as_bytes(),
+        b"}",
+    ]
+    .concat()
 }
 
 /// Batches a stream's acknowledgements to another node into one message. Flushes on drop.
@@ -140,7 +163,9 @@ const ANSWERS_MAX: usize = 64;
 impl AckBatch {
     pub fn ok(&mut self, ack: Ack, seq: u64) {
         if let Some(To::Peer { peer, number }) = ack.reply.requester() {
-            if !self.peer.as_ref().is_some_and(|known| known.is(peer)) || self.answers.len() == ANSWERS_MAX {
+            if !self.peer.as_ref().is_some_and(|known| known.is(peer))
+                || self.answers.len() == ANSWERS_MAX
+            {
                 self.tell();
                 self.peer = Some(peer.clone());
             }
@@ -152,7 +177,9 @@ impl AckBatch {
 
     fn tell(&mut self) {
         if let Some(peer) = self.peer.take() {
-            let _gone = peer.tell(StreamPeerMessage::Answers(std::mem::take(&mut self.answers)));
+            let _gone = peer.tell(StreamPeerMessage::Answers(std::mem::take(
+                &mut self.answers,
+            )));
         }
     }
 }

@@ -114,8 +114,16 @@ pub(super) struct Arguments {
 fn merges(command: &mut Command, before: &mut Command) -> bool {
     match (before, command) {
         (
-            Command::Peer { node, follow, what: StreamPeerMessage::Chunks { chunks } },
-            Command::Peer { node: from, follow: its, what: StreamPeerMessage::Chunks { chunks: more } },
+            Command::Peer {
+                node,
+                follow,
+                what: StreamPeerMessage::Chunks { chunks },
+            },
+            Command::Peer {
+                node: from,
+                follow: its,
+                what: StreamPeerMessage::Chunks { chunks: more },
+            },
         ) if node == from && follow == its => {
             chunks.append(more);
             true
@@ -126,7 +134,14 @@ fn merges(command: &mut Command, before: &mut Command) -> bool {
 }
 
 impl State {
-    fn new(Arguments { handle, registry, head, is_owner }: Arguments) -> Self {
+    fn new(
+        Arguments {
+            handle,
+            registry,
+            head,
+            is_owner,
+        }: Arguments,
+    ) -> Self {
         let active_at_ms = registry.context.environment.monotonic_ms();
         let role = if is_owner {
             Role::Owner(owning::Owning::default())
@@ -171,7 +186,10 @@ impl State {
     async fn work(&mut self, myself: &ActorRef<Wake>) {
         self.gather().await;
         let mut commands = self.handle.inbox.take();
-        if self.wake_due_ms.is_some_and(|due_ms| due_ms <= self.registry.context.environment.monotonic_ms()) {
+        if self
+            .wake_due_ms
+            .is_some_and(|due_ms| due_ms <= self.registry.context.environment.monotonic_ms())
+        {
             self.wake_due_ms = None;
             self.check_owner_timeouts(myself);
         }
@@ -182,7 +200,10 @@ impl State {
         if commands.iter().any(|command| {
             !matches!(
                 command,
-                Command::Examine | Command::Gone(_) | Command::Stalled(_) | Command::ProducerRead { .. }
+                Command::Examine
+                    | Command::Gone(_)
+                    | Command::Stalled(_)
+                    | Command::ProducerRead { .. }
             )
         }) {
             self.active_at_ms = self.registry.context.environment.monotonic_ms();
@@ -203,8 +224,13 @@ impl State {
 
     async fn run(&mut self, myself: &ActorRef<Wake>, mut commands: Vec<Command>) {
         if !self.registry.context.cluster.is_alone() {
-            commands.iter().for_each(|command| self.producer.count(command, self.epoch));
-            commands = commands.into_iter().map(|command| self.as_chunk(command)).collect();
+            commands
+                .iter()
+                .for_each(|command| self.producer.count(command, self.epoch));
+            commands = commands
+                .into_iter()
+                .map(|command| self.as_chunk(command))
+                .collect();
         }
         commands.dedup_by(merges);
         if commands.iter().any(|command| self.doubts(command)) {
@@ -218,16 +244,27 @@ impl State {
                 continue;
             }
             // An earlier command in this batch may have changed the owner.
-            let Some(command) = self.hold(myself, command) else { continue };
+            let Some(command) = self.hold(myself, command) else {
+                continue;
+            };
             if self.must_prepare(&command) {
                 Box::pin(self.prepare()).await;
             }
             match (command, &self.role) {
-                (Command::Emit { by, chunk, ack }, Role::Owner(_)) => self.emit(by, chunk, ack, &known),
-                (Command::Emit { by, chunk, ack }, Role::Follower(_)) => self.forward_chunk(by, chunk, ack),
-                (Command::Stored { upto, epoch, result: Ok(()) }, _) => {
-                    self.stored(myself, upto, epoch, Ok(()))
+                (Command::Emit { by, chunk, ack }, Role::Owner(_)) => {
+                    self.emit(by, chunk, ack, &known)
                 }
+                (Command::Emit { by, chunk, ack }, Role::Follower(_)) => {
+                    self.forward_chunk(by, chunk, ack)
+                }
+                (
+                    Command::Stored {
+                        upto,
+                        epoch,
+                        result: Ok(()),
+                    },
+                    _,
+                ) => self.stored(myself, upto, epoch, Ok(())),
                 (Command::Peer { node, follow, what }, Role::Follower(_)) => {
                     self.hear_owner(myself, node, follow, what)
                 }
@@ -260,12 +297,20 @@ impl State {
             Command::Detach(id) => self.detach(id),
             Command::Drained(id) => self.advance(id),
             Command::Fetched(id, fetched) => self.fetched(id, fetched),
-            Command::Read { after, bytes_max, reply } => {
+            Command::Read {
+                after,
+                bytes_max,
+                reply,
+            } => {
                 // An acknowledged chunk must be readable.
                 self.show();
                 self.read(after, bytes_max, reply);
             }
-            Command::Stored { upto, epoch, result } => {
+            Command::Stored {
+                upto,
+                epoch,
+                result,
+            } => {
                 if result == Err(StoreError::Fenced) && self.task.queue.is_some() {
                     self.read_again().await;
                 }
@@ -274,11 +319,24 @@ impl State {
             Command::Updated { task, last_seq } => self.updated(*task, last_seq).await,
             Command::Changed => self.read_again().await,
             Command::Erased => self.erased(myself).await,
-            Command::Finish { ending, by, provider, again, reply } => {
-                self.finish_or_forward(myself, ending, again, by, provider, reply).await;
+            Command::Finish {
+                ending,
+                by,
+                provider,
+                again,
+                reply,
+            } => {
+                self.finish_or_forward(myself, ending, again, by, provider, reply)
+                    .await;
             }
-            Command::Reassign { provider, by, again, reply } => {
-                self.reassign_or_forward(myself, provider, by, again, reply).await;
+            Command::Reassign {
+                provider,
+                by,
+                again,
+                reply,
+            } => {
+                self.reassign_or_forward(myself, provider, by, again, reply)
+                    .await;
             }
             #[allow(clippy::panic, reason = "a crash drill crashes")]
             Command::Panic => panic!("crash drill"),
@@ -287,10 +345,14 @@ impl State {
             }
             Command::Examine => self.examine(myself),
             Command::Gone(node) => self.gone(myself, &node),
-            Command::Claimed { follow, result } => self.claimed(myself, follow, result.map(|head| *head)),
+            Command::Claimed { follow, result } => {
+                self.claimed(myself, follow, result.map(|head| *head))
+            }
             Command::Stalled(since) => self.stalled(since),
             Command::Verified(epoch) => self.verified(myself, epoch),
-            Command::ProducerRead { known, stored } => self.producer_read(myself, known.as_ref(), stored),
+            Command::ProducerRead { known, stored } => {
+                self.producer_read(myself, known.as_ref(), stored)
+            }
             Command::TaskRead(read) => self.task_read(read.map(|task| *task)),
             Command::EndRead(head) => self.end_read(*head),
         }
@@ -323,7 +385,11 @@ impl State {
     fn tell_tail(&self) {
         if self.handle.tail.receiver_count() > 0 {
             let (seq, ended) = (self.shown_seq, self.ending.is_some());
-            self.handle.tail.send_replace(Tail { seq, ended, stalled_since: self.stalled_since });
+            self.handle.tail.send_replace(Tail {
+                seq,
+                ended,
+                stalled_since: self.stalled_since,
+            });
         }
     }
 
@@ -335,9 +401,15 @@ impl State {
     fn retain(&self) -> Retain {
         let limits = &self.registry.context.limits;
         if self.registry.memory_is_short() {
-            return Retain { chunks_max: 0, bytes_max: 0 };
+            return Retain {
+                chunks_max: 0,
+                bytes_max: 0,
+            };
         }
-        Retain { chunks_max: limits.stream_buffer_chunks_max, bytes_max: limits.stream_buffer_bytes_max }
+        Retain {
+            chunks_max: limits.stream_buffer_chunks_max,
+            bytes_max: limits.stream_buffer_bytes_max,
+        }
     }
 
     fn count_bytes(&mut self) {
@@ -377,7 +449,9 @@ impl State {
                 0
             }
             // Unload sooner on a crowded node, or one tenant could fill the node by touching many streams once.
-            _ if self.registry.live.lock().len() > self.registry.context.limits.streams_live_max / 2 => {
+            _ if self.registry.live.lock().len()
+                > self.registry.context.limits.streams_live_max / 2 =>
+            {
                 self.registry.settings.idle_unload_ms / 4
             }
             Some(_) => self.registry.settings.finished_replay_ms,
@@ -405,7 +479,9 @@ impl State {
             return false;
         }
         self.unfollow();
-        self.readers.iter_mut().for_each(|reader| reader.released = true);
+        self.readers
+            .iter_mut()
+            .for_each(|reader| reader.released = true);
         self.registry.forget(&self.handle);
         myself.stop(None);
         true

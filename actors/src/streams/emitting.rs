@@ -49,7 +49,9 @@ impl Streams {
             Err(refusal) => return self.refuse_chunk(ack, &refusal),
         };
         let bytes = chunk.output_bytes()
-            + chunk.checkpoint().map_or(0, |new| new.state.as_bytes().len())
+            + chunk
+                .checkpoint()
+                .map_or(0, |new| new.state.as_bytes().len())
             + chunk.steps().map_or(0, |writes| writes.bytes());
         if bytes <= self.registry.context.limits.chunk_content_bytes_max {
             return self.enqueue(handle, by, chunk, ack).await;
@@ -57,13 +59,22 @@ impl Streams {
         // A stream's inbox counts chunks and not bytes, so a producer waits for each large part.
         let (own, stored) = Ack::request(ack.received_at_ms);
         self.enqueue(handle, by, chunk, own).await;
-        match stored.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into())) {
+        match stored
+            .await
+            .unwrap_or_else(|_| Err(ErrorCode::Internal.into()))
+        {
             Ok(seq) => ack.ok(seq),
             Err(refusal) => ack.refuse(&refusal),
         }
     }
 
-    pub(super) async fn enqueue(&self, mut handle: Arc<Handle>, by: AgentId, chunk: NewChunk, ack: Ack) {
+    pub(super) async fn enqueue(
+        &self,
+        mut handle: Arc<Handle>,
+        by: AgentId,
+        chunk: NewChunk,
+        ack: Ack,
+    ) {
         let task = handle.task;
         let mut command = Command::Emit { by, chunk, ack };
         loop {
@@ -87,7 +98,12 @@ impl Streams {
 
     fn refuse_chunk(&self, ack: Ack, refusal: &Refusal) {
         let reason = [("reason", refusal.code.reason())];
-        self.registry.context.metrics.chunks_refused.get_or_create(&reason).inc();
+        self.registry
+            .context
+            .metrics
+            .chunks_refused
+            .get_or_create(&reason)
+            .inc();
         ack.refuse(refusal);
     }
 
@@ -95,8 +111,11 @@ impl Streams {
     #[must_use]
     pub fn chunk_wait_ms(&self, principal: &Principal, task: TaskId, now_ms: u64) -> u64 {
         let (limits, tenant) = (&self.registry.context.limits, principal.tenant);
-        let of_agent =
-            |agent| self.registry.agent_buckets.wait_ms(agent, tenant.agent_chunks(limits).value, now_ms);
+        let of_agent = |agent| {
+            self.registry
+                .agent_buckets
+                .wait_ms(agent, tenant.agent_chunks(limits).value, now_ms)
+        };
         let rate = tenant.stream_chunks(limits).value;
         let of_stream = self
             .live_handle(task)
@@ -132,14 +151,21 @@ impl Streams {
         };
         let chunk = if parties.is_some_and(|parties| parties.is_queued) {
             let attempt = Box::pin(self.renew(principal, worker, task, chunk.attempt)).await?;
-            let claim = ChunkClaim { attempt, resume: chunk.resume == Some(true), is_last: false };
+            let claim = ChunkClaim {
+                attempt,
+                resume: chunk.resume == Some(true),
+                is_last: false,
+            };
             let note = |refusal: &Refusal| {
                 registry
                     .queues()
                     .into_iter()
                     .for_each(|queues| queues.chunk_refused(principal, task, refusal));
             };
-            chunk.into_chunk(key, &registry.context.limits).inspect_err(note)?.under(claim)
+            chunk
+                .into_chunk(key, &registry.context.limits)
+                .inspect_err(note)?
+                .under(claim)
         } else {
             join_rules::may_emit(principal, parties.as_ref())?;
             chunk.into_chunk(key, &registry.context.limits)?
@@ -147,7 +173,13 @@ impl Streams {
         if let Some(typed) = &chunk.part {
             registry.context.upgrades.require(Feature::Waits).await?;
             if PartKind::of_encoded(typed.part.as_bytes()) == Some(PartKind::File) {
-                attach_output(&registry.context, principal.acting_agent()?, task, &typed.part).await?;
+                attach_output(
+                    &registry.context,
+                    principal.acting_agent()?,
+                    task,
+                    &typed.part,
+                )
+                .await?;
             }
         }
         if let Some(writes) = chunk.steps() {
@@ -158,11 +190,11 @@ impl Streams {
             None => Box::pin(self.open(task)).await?,
         };
         let limit = principal.tenant.stream_chunks(&registry.context.limits);
-        let taken = handle.bucket.lock().get_or_insert(TokenBucket::new(limit.value, now_ms)).take(
-            limit.value,
-            1,
-            now_ms,
-        );
+        let taken = handle
+            .bucket
+            .lock()
+            .get_or_insert(TokenBucket::new(limit.value, now_ms))
+            .take(limit.value, 1, now_ms);
         taken.map_err(|wait_ms| limit.exceeded(wait_ms))?;
         Ok((handle, chunk, principal.acting_agent()?))
     }
@@ -176,10 +208,17 @@ impl Streams {
         attempt: Option<u32>,
     ) -> Result<u32, Refusal> {
         principal.require(Scope::Write)?;
-        let (queues, agent) = self.registry.queues().zip(principal.agent).ok_or(ErrorCode::Unauthorized)?;
-        queues.renew_claim(agent, worker, task, attempt).await.map_err(|refusal| match refusal.code {
-            ErrorCode::NotFound | ErrorCode::Forbidden => ErrorCode::Unauthorized.into(),
-            _ => refusal,
-        })
+        let (queues, agent) = self
+            .registry
+            .queues()
+            .zip(principal.agent)
+            .ok_or(ErrorCode::Unauthorized)?;
+        queues
+            .renew_claim(agent, worker, task, attempt)
+            .await
+            .map_err(|refusal| match refusal.code {
+                ErrorCode::NotFound | ErrorCode::Forbidden => ErrorCode::Unauthorized.into(),
+                _ => refusal,
+            })
     }
 }

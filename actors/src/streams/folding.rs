@@ -36,12 +36,18 @@ impl Registry {
     }
 
     /// For a reader that knows no parts: gives the first restart its kept text. A second is left to the next read.
-    pub async fn add_kept_text(&self, task: TaskId, chunks: &mut Vec<(u64, Json)>) -> StoreResult<()> {
+    pub async fn add_kept_text(
+        &self,
+        task: TaskId,
+        chunks: &mut Vec<(u64, Json)>,
+    ) -> StoreResult<()> {
         let mut restarts = chunks
             .iter()
             .enumerate()
             .filter_map(|(place, (_, body))| Some((place, Header::of(body).keep_seq()?)));
-        let Some((place, keep_seq)) = restarts.next() else { return Ok(()) };
+        let Some((place, keep_seq)) = restarts.next() else {
+            return Ok(());
+        };
         let end = restarts.next().map_or(chunks.len(), |(second, _)| second);
         let mut kept = KeptText::default();
         let mut has_loss = false;
@@ -52,14 +58,20 @@ impl Registry {
         self.each_stored(task, 0, keep_seq, add).await?;
         chunks.truncate(end);
         let (seq, body) = &mut chunks[place];
-        *body = if has_loss { Chunk::lost(*seq).body } else { kept.prepend_to(body) };
+        *body = if has_loss {
+            Chunk::lost(*seq).body
+        } else {
+            kept.prepend_to(body)
+        };
         Ok(())
     }
 }
 
 fn marks_loss(part: &Part) -> bool {
     part.kind == PartKind::Data
-        && part.string("name").is_some_and(|name| name == ErrorCode::ChunksLost.reason())
+        && part
+            .string("name")
+            .is_some_and(|name| name == ErrorCode::ChunksLost.reason())
 }
 
 impl Streams {
@@ -67,10 +79,17 @@ impl Streams {
     pub(crate) async fn fold(&self, task: &Task, mut fold: Fold) -> Result<(Fold, bool), Refusal> {
         self.catch_up(task).await?;
         let limit = limit!(self.registry.context.limits, turn_output_bytes_max);
-        let last_seq = self.registry.context.store.stream_head(task.id, 0, 0).await?.last_seq;
+        let last_seq = self
+            .registry
+            .context
+            .store
+            .stream_head(task.id, 0, 0)
+            .await?
+            .last_seq;
         let mut summary = Summary::default();
         // Only the output of turns is bounded when it is written.
-        let is_too_large = |summary: &Summary| task.turn_of().is_none() && summary.output_bytes > limit.value;
+        let is_too_large =
+            |summary: &Summary| task.turn_of().is_none() && summary.output_bytes > limit.value;
         let add = |chunk: &Chunk| {
             summary.add(chunk);
             if !is_too_large(&summary) {
@@ -82,7 +101,8 @@ impl Streams {
             return Err(limit.refusal(ErrorCode::StreamTooLarge));
         }
         // A turn shows its loss as a part instead, since a refusal would end its conversation. An open task may yet restart.
-        if task.turn_of().is_none() && task.status.is_final() && fold.parts().iter().any(marks_loss) {
+        if task.turn_of().is_none() && task.status.is_final() && fold.parts().iter().any(marks_loss)
+        {
             return Err(ErrorCode::ChunksLost.into());
         }
         Ok((fold, summary.last_seq == last_seq))

@@ -57,13 +57,21 @@ pub enum StreamEvent {
 impl Streams {
     /// A principal's identity as a reader of a stream. Fails with `not_found`, both if there is no such task and if the
     /// principal may not read it.
-    pub async fn authorize(&self, reader: &Principal, task: TaskId) -> Result<ReaderIdentity, Refusal> {
+    pub async fn authorize(
+        &self,
+        reader: &Principal,
+        task: TaskId,
+    ) -> Result<ReaderIdentity, Refusal> {
         let who = ReaderIdentity::from(reader);
         let mut next = task;
         loop {
             let parties = self.parties(next).await?.ok_or(ErrorCode::NotFound)?;
             if who.may_read_stream(&parties) {
-                return Ok(if next == task { who } else { ReaderIdentity::GRANTED });
+                return Ok(if next == task {
+                    who
+                } else {
+                    ReaderIdentity::GRANTED
+                });
             }
             next = parties.parent.ok_or(ErrorCode::NotFound)?;
         }
@@ -79,9 +87,17 @@ impl Streams {
         task: TaskId,
     ) -> Result<impl Stream<Item = Vec<StreamEvent>> + Send + use<>, Refusal> {
         let tail = self.tail(task).await?;
-        let cursor =
-            Cursor { streams: self.clone(), reader, task, tail, stalled_since: None, phase: Phase::Joining };
-        Ok(stream::unfold(cursor, |mut cursor| async { Some((cursor.next().await?, cursor)) }))
+        let cursor = Cursor {
+            streams: self.clone(),
+            reader,
+            task,
+            tail,
+            stalled_since: None,
+            phase: Phase::Joining,
+        };
+        Ok(stream::unfold(cursor, |mut cursor| async {
+            Some((cursor.next().await?, cursor))
+        }))
     }
 }
 
@@ -115,21 +131,26 @@ impl Cursor {
             // Marked before the read, so that a concurrent append is not missed.
             self.tail.mark_unchanged();
             let bytes_max = self.streams.registry.context.limits.stream_read_bytes_max;
-            let reading = self.streams.read_for(self.reader, self.task, bytes_max).await;
+            let reading = self
+                .streams
+                .read_for(self.reader, self.task, bytes_max)
+                .await;
             // Checked after the read, because the task may have been reassigned just before it.
             self.streams
                 .parties(self.task)
                 .await
                 .ok()?
                 .filter(|parties| self.reader.who.may_read_stream(parties))?;
-            let events = reading.map(|reading| self.advance(reading)).unwrap_or_else(|refusal| {
-                if refusal.code == ErrorCode::StreamRestored {
-                    (self.reader.after, self.phase) = (Some(0), Phase::Joining);
-                    return vec![StreamEvent::Restart(start_over())];
-                }
-                self.phase = Phase::Done;
-                vec![StreamEvent::Interrupted(refusal)]
-            });
+            let events = reading
+                .map(|reading| self.advance(reading))
+                .unwrap_or_else(|refusal| {
+                    if refusal.code == ErrorCode::StreamRestored {
+                        (self.reader.after, self.phase) = (Some(0), Phase::Joining);
+                        return vec![StreamEvent::Restart(start_over())];
+                    }
+                    self.phase = Phase::Done;
+                    vec![StreamEvent::Interrupted(refusal)]
+                });
             if !events.is_empty() {
                 return Some(events);
             }
@@ -138,18 +159,43 @@ impl Cursor {
     }
 
     fn advance(&mut self, reading: Reading) -> Vec<StreamEvent> {
-        let Reading { chunks, seq, last_seq, first_seq, generation, truncated, status, ending } = reading;
+        let Reading {
+            chunks,
+            seq,
+            last_seq,
+            first_seq,
+            generation,
+            truncated,
+            status,
+            ending,
+        } = reading;
         let mut events = Vec::with_capacity(chunks.len());
         if self.phase == Phase::Joining {
-            let after = first_seq.checked_sub(1).or(self.reader.after).unwrap_or(last_seq);
+            let after = first_seq
+                .checked_sub(1)
+                .or(self.reader.after)
+                .unwrap_or(last_seq);
             self.reader.after = Some(after);
             self.reader.generation = None;
-            events.push(StreamEvent::Joined { after, seq, first_seq, generation, status, truncated });
+            events.push(StreamEvent::Joined {
+                after,
+                seq,
+                first_seq,
+                generation,
+                status,
+                truncated,
+            });
         }
         let is_behind = chunks.last().is_some_and(|(seq, _)| *seq != last_seq);
-        self.phase = if is_behind { Phase::Behind } else { Phase::CaughtUp };
+        self.phase = if is_behind {
+            Phase::Behind
+        } else {
+            Phase::CaughtUp
+        };
         for (seq, body) in chunks {
-            events.extend(restart_before(seq, &body, self.reader.reads_parts).map(StreamEvent::Restart));
+            events.extend(
+                restart_before(seq, &body, self.reader.reads_parts).map(StreamEvent::Restart),
+            );
             events.push(StreamEvent::Chunk { seq, body });
             self.reader.after = Some(seq);
         }
@@ -159,7 +205,10 @@ impl Cursor {
             self.phase = Phase::Done;
             events.push(StreamEvent::Ended { last_seq, ending });
         } else if let Some(since) = stalled_since.or(before).filter(|_| before != stalled_since) {
-            events.push(StreamEvent::Stall { since, is_over: stalled_since.is_none() });
+            events.push(StreamEvent::Stall {
+                since,
+                is_over: stalled_since.is_none(),
+            });
         }
         events
     }

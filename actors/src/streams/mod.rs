@@ -111,7 +111,11 @@ impl Handle {
 
 impl Streams {
     #[must_use]
-    pub fn new(context: &Arc<Context>, settings: StreamSettings, analytics: Arc<Analytics>) -> Self {
+    pub fn new(
+        context: &Arc<Context>,
+        settings: StreamSettings,
+        analytics: Arc<Analytics>,
+    ) -> Self {
         Self {
             registry: Arc::new(Registry {
                 live: Mutex::default(),
@@ -162,7 +166,11 @@ impl Streams {
     }
 
     fn live_handle(&self, task: TaskId) -> Option<Arc<Handle>> {
-        self.registry.live.lock().get(&task).and_then(|slot| slot.get().cloned())
+        self.registry
+            .live
+            .lock()
+            .get(&task)
+            .and_then(|slot| slot.get().cloned())
     }
 
     /// Answers a join, replays the chunks after the reader's cursor, and then delivers new ones live.
@@ -178,21 +186,39 @@ impl Streams {
     ) -> Result<Attachment, Refusal> {
         let mut handle = self.open(task).await?;
         let joining = Box::new(Joining::new(reader, outlet.clone(), reference.clone()));
-        let mut command = Command::Attach { joining, after: reader.after };
-        while let Err(Refused::Closed(back) | Refused::Full(back)) = handle.inbox.push_always(command) {
+        let mut command = Command::Attach {
+            joining,
+            after: reader.after,
+        };
+        while let Err(Refused::Closed(back) | Refused::Full(back)) =
+            handle.inbox.push_always(command)
+        {
             self.registry.forget(&handle);
             handle = self.open(task).await?;
             command = back;
         }
-        Ok(Attachment { handle, outlet: outlet.id() })
+        Ok(Attachment {
+            handle,
+            outlet: outlet.id(),
+        })
     }
 
     /// Reads the chunks after `after` without subscribing. `None` starts where a join without a cursor would.
     ///
     /// # Errors
     /// There is no such task, or the store cannot be read.
-    pub async fn read(&self, task: TaskId, after: Option<u64>, bytes_max: usize) -> Result<Reading, Refusal> {
-        self.ask(task, |reply| Command::Read { after, bytes_max, reply }).await
+    pub async fn read(
+        &self,
+        task: TaskId,
+        after: Option<u64>,
+        bytes_max: usize,
+    ) -> Result<Reading, Refusal> {
+        self.ask(task, |reply| Command::Read {
+            after,
+            bytes_max,
+            reply,
+        })
+        .await
     }
 
     /// Like [`Self::read`], with the text that a restart keeps if the reader knows no parts. The stream ends
@@ -204,15 +230,26 @@ impl Streams {
         bytes_max: usize,
     ) -> Result<Reading, Refusal> {
         let mut reading = self.read(task, reader.after, bytes_max).await?;
-        if reader.generation.is_some_and(|named| must_start_over(reader.after, named, reading.generation)) {
-            return Err(Refusal::new(ErrorCode::StreamRestored).with("generation", &reading.generation));
+        if reader
+            .generation
+            .is_some_and(|named| must_start_over(reader.after, named, reading.generation))
+        {
+            return Err(
+                Refusal::new(ErrorCode::StreamRestored).with("generation", &reading.generation)
+            );
         }
         if !reader.reads_parts {
             let count = reading.chunks.len();
-            self.registry.add_kept_text(task, &mut reading.chunks).await?;
+            self.registry
+                .add_kept_text(task, &mut reading.chunks)
+                .await?;
             reading.ending.take_if(|_| reading.chunks.len() < count);
         }
-        if let Some(intact) = reading.chunks.iter().position(|(_, body)| Chunk::is_lost(body)) {
+        if let Some(intact) = reading
+            .chunks
+            .iter()
+            .position(|(_, body)| Chunk::is_lost(body))
+        {
             reading.last_seq = reading.chunks[intact].0 - 1;
             reading.seq = reading.last_seq;
             reading.chunks.truncate(intact);
@@ -231,7 +268,9 @@ impl Streams {
         let head = store.stream_head(task, 0, 0).await?;
         if head.last_seq > last_seq {
             let next = store.read_chunks(task, last_seq, last_seq + 1, 0).await?;
-            return Ok(next.first().is_some_and(|chunk| Chunk::is_lost(&chunk.body)));
+            return Ok(next
+                .first()
+                .is_some_and(|chunk| Chunk::is_lost(&chunk.body)));
         }
         Ok(head.task.status.is_final() && head.last_seq == last_seq)
     }
@@ -255,15 +294,27 @@ impl Streams {
         by: Option<AgentId>,
         provider: Option<AgentId>,
     ) -> Result<Task, Refusal> {
-        self.ask(task, |reply| Command::Finish { ending: ending.clone(), by, provider, again: false, reply })
-            .await
+        self.ask(task, |reply| Command::Finish {
+            ending: ending.clone(),
+            by,
+            provider,
+            again: false,
+            reply,
+        })
+        .await
     }
 
     /// Grants a client agent's new owner access to the live streams of its tasks.
     pub fn owned(&self, client: AgentId, owner: UserId) {
         self.registry.unopened.clear();
         self.registry.claims.fetch_add(1, Ordering::Release);
-        for handle in self.registry.live.lock().values().filter_map(|slot| slot.get()) {
+        for handle in self
+            .registry
+            .live
+            .lock()
+            .values()
+            .filter_map(|slot| slot.get())
+        {
             let mut parties = handle.parties.write();
             if parties.client == client {
                 parties.client_owner = Some(owner);
@@ -282,8 +333,19 @@ impl Streams {
     ///
     /// # Errors
     /// It is not pending, or the store cannot be written.
-    pub async fn reassign(&self, task: TaskId, provider: AgentId, by: AgentId) -> Result<Task, Refusal> {
-        self.ask(task, |reply| Command::Reassign { provider, by, again: false, reply }).await
+    pub async fn reassign(
+        &self,
+        task: TaskId,
+        provider: AgentId,
+        by: AgentId,
+    ) -> Result<Task, Refusal> {
+        self.ask(task, |reply| Command::Reassign {
+            provider,
+            by,
+            again: false,
+            reply,
+        })
+        .await
     }
 
     /// Crashes a stream, for a drill.
@@ -297,8 +359,12 @@ impl Streams {
     /// The node that should own a stream, in this node's view.
     pub async fn owner(&self, task: TaskId) -> Result<Option<NodeKey>, Refusal> {
         let producer_node = self.registry.context.store.producer_node(task).await?;
-        Ok(owner_with_producer(task, producer_node.as_deref(), &self.registry.members.borrow().nodes)
-            .cloned())
+        Ok(owner_with_producer(
+            task,
+            producer_node.as_deref(),
+            &self.registry.members.borrow().nodes,
+        )
+        .cloned())
     }
 
     /// The number of streams this node owns in a cluster. A draining node waits for them to be handed over.
@@ -306,7 +372,9 @@ impl Streams {
     pub fn held(&self) -> usize {
         let live = self.registry.live.lock();
         let handles = live.values().filter_map(|slot| slot.get());
-        handles.filter(|handle| handle.is_held.load(Ordering::Relaxed)).count()
+        handles
+            .filter(|handle| handle.is_held.load(Ordering::Relaxed))
+            .count()
     }
 
     #[must_use]
@@ -324,7 +392,11 @@ impl Streams {
             let handle = self.open(task).await?;
             match handle.send(command(reply)) {
                 // A dropped reply means that the stream crashed.
-                Ok(()) => return answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into())),
+                Ok(()) => {
+                    return answer
+                        .await
+                        .unwrap_or_else(|_| Err(ErrorCode::Internal.into()));
+                }
                 Err(_) => {
                     self.registry.forget(&handle);
                     (reply, answer) = oneshot::channel();
@@ -333,7 +405,11 @@ impl Streams {
         }
     }
 
-    async fn command(&self, task: TaskId, command: impl Fn() -> Command) -> Result<Arc<Handle>, Refusal> {
+    async fn command(
+        &self,
+        task: TaskId,
+        command: impl Fn() -> Command,
+    ) -> Result<Arc<Handle>, Refusal> {
         loop {
             let handle = self.open(task).await?;
             if handle.inbox.push_always(command()).is_ok() {
@@ -349,9 +425,8 @@ impl Streams {
             match live.get(&task) {
                 Some(slot) => slot.clone(),
                 None if live.len() >= self.registry.context.limits.streams_live_max => {
-                    return Err(
-                        limit!(self.registry.context.limits, streams_live_max).refusal(ErrorCode::Overloaded)
-                    );
+                    return Err(limit!(self.registry.context.limits, streams_live_max)
+                        .refusal(ErrorCode::Overloaded));
                 }
                 None => live.entry(task).or_default().clone(),
             }
@@ -365,12 +440,21 @@ impl Streams {
             && self.registry.claims.load(Ordering::Acquire) != claims
         {
             // A user may have claimed the client agent while the stream was opening.
-            let owner = self.registry.context.store.task_without_input(task).await?.client_owner;
+            let owner = self
+                .registry
+                .context
+                .store
+                .task_without_input(task)
+                .await?
+                .client_owner;
             handle.parties.write().client_owner = owner;
         }
         if opened.is_err() {
             let mut live = self.registry.live.lock();
-            if live.get(&task).is_some_and(|known| Arc::ptr_eq(known, &slot) && known.get().is_none()) {
+            if live
+                .get(&task)
+                .is_some_and(|known| Arc::ptr_eq(known, &slot) && known.get().is_none())
+            {
                 live.remove(&task);
             }
         }
@@ -381,8 +465,10 @@ impl Streams {
         let registry = &self.registry;
         let is_alone = registry.context.cluster.is_alone();
         let mut unopened = registry.unopened.take(task);
-        let producer_node =
-            unopened.as_ref().filter(|_| !is_alone).and_then(|_| registry.name_as_creator(task));
+        let producer_node = unopened
+            .as_ref()
+            .filter(|_| !is_alone)
+            .and_then(|_| registry.name_as_creator(task));
         unopened.take_if(|_| !is_alone && producer_node.is_none());
         if let Some(UnopenedTask::Current(task)) = unopened {
             let epoch = if is_alone { 0 } else { CREATED_EPOCH };
@@ -398,10 +484,18 @@ impl Streams {
         }
         let (chunks_max, bytes_max) = registry.head_bounds();
         if is_alone {
-            let head = registry.context.store.claim_stream(task, chunks_max, bytes_max).await?;
+            let head = registry
+                .context
+                .store
+                .claim_stream(task, chunks_max, bytes_max)
+                .await?;
             return registry.start(head, true).await;
         }
-        let head = registry.context.store.stream_head(task, chunks_max, bytes_max).await?;
+        let head = registry
+            .context
+            .store
+            .stream_head(task, chunks_max, bytes_max)
+            .await?;
         // An ended stream is immutable, so every node serves it from the store.
         let has_ended = head.task.status.is_final();
         let is_unclaimed = unopened.is_some() && head.epoch == CREATED_EPOCH;

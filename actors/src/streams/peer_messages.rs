@@ -24,7 +24,13 @@ impl Streams {
     }
 
     fn tell_all(&self, command: impl Fn() -> Command) {
-        for handle in self.registry.live.lock().values().filter_map(|slot| slot.get()) {
+        for handle in self
+            .registry
+            .live
+            .lock()
+            .values()
+            .filter_map(|slot| slot.get())
+        {
             let _stream_gone = handle.inbox.push_always(command());
         }
     }
@@ -45,16 +51,23 @@ impl Streams {
             return;
         }
         let (node, what) = match self.live_handle(task) {
-            Some(handle) => match handle.inbox.push_quietly(Command::Peer { node, follow, what }) {
+            Some(handle) => match handle
+                .inbox
+                .push_quietly(Command::Peer { node, follow, what })
+            {
                 Err(Refused::Closed(Command::Peer { node, what, .. })) => (node, what),
                 _ => return handle.prompt(),
             },
             None => (node, what),
         };
         // A stream that is opening may become the owner, and so has to hear of a release.
-        let is_opening = what == StreamPeerMessage::Release && registry.live.lock().contains_key(&task);
+        let is_opening =
+            what == StreamPeerMessage::Release && registry.live.lock().contains_key(&task);
         let needs_stream = is_opening
-            || matches!(what, StreamPeerMessage::Follow { .. } | StreamPeerMessage::Request { .. });
+            || matches!(
+                what,
+                StreamPeerMessage::Follow { .. } | StreamPeerMessage::Request { .. }
+            );
         match what {
             _ if needs_stream => {
                 asked.insert(task, vec![(node, follow, what)]);
@@ -63,10 +76,14 @@ impl Streams {
             }
             StreamPeerMessage::Release => {
                 registry.unopened.take(task);
-                let _gone = registry.peer(node, task, follow).tell(StreamPeerMessage::Released);
+                let _gone = registry
+                    .peer(node, task, follow)
+                    .tell(StreamPeerMessage::Released);
             }
             StreamPeerMessage::Following { .. } | StreamPeerMessage::Chunks { .. } => {
-                let _gone = registry.peer(node, task, follow).tell(StreamPeerMessage::Unfollow);
+                let _gone = registry
+                    .peer(node, task, follow)
+                    .tell(StreamPeerMessage::Unfollow);
             }
             StreamPeerMessage::Follow { .. }
             | StreamPeerMessage::Request { .. }
@@ -85,12 +102,16 @@ impl Streams {
         loop {
             let opened = self.open(task).await;
             let mut asked = registry.asked.lock();
-            let Some(waiting) = asked.remove(&task) else { return };
+            let Some(waiting) = asked.remove(&task) else {
+                return;
+            };
             match opened {
                 Ok(handle) => {
                     let mut waiting = waiting.into_iter();
                     let closed = waiting.find_map(|(node, follow, what)| {
-                        let pushed = handle.inbox.push_always(Command::Peer { node, follow, what });
+                        let pushed = handle
+                            .inbox
+                            .push_always(Command::Peer { node, follow, what });
                         match pushed {
                             Err(Refused::Closed(Command::Peer { node, follow, what })) => {
                                 Some((node, follow, what))
@@ -106,7 +127,9 @@ impl Streams {
                 Err(refusal) => {
                     tracing::warn!(%refusal, %task, "cannot open a stream for another node");
                     for (node, follow, _) in waiting {
-                        let _gone = registry.peer(node, task, follow).tell(StreamPeerMessage::NotOwner);
+                        let _gone = registry
+                            .peer(node, task, follow)
+                            .tell(StreamPeerMessage::NotOwner);
                     }
                     return;
                 }

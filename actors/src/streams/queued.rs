@@ -39,11 +39,15 @@ impl Streams {
 
     /// Has a new task stored with its stream, which this node then owns without a claim.
     pub(crate) fn prepare(&self, job: &mut Job) {
-        let (Some(task), registry) = (job.task(), &self.registry) else { return };
+        let (Some(task), registry) = (job.task(), &self.registry) else {
+            return;
+        };
         let owner = if registry.context.cluster.is_alone() {
             None
         } else {
-            let Some(name) = registry.name_as_creator(task.id) else { return };
+            let Some(name) = registry.name_as_creator(task.id) else {
+                return;
+            };
             Some(name)
         };
         registry.unopened.add(task);
@@ -76,7 +80,9 @@ impl Streams {
         } else if self.registry.live.lock().contains_key(&task) {
             // The stream is still opening, and may already have read the erased content.
             let streams = self.clone();
-            runtime::spawn(async move { streams.command(task, || Command::Erased).await.map(drop) });
+            runtime::spawn(
+                async move { streams.command(task, || Command::Erased).await.map(drop) },
+            );
         }
     }
 
@@ -86,20 +92,32 @@ impl Streams {
             return Ok(());
         }
         let (ack, answer) = Ack::request(self.registry.context.environment.monotonic_ms());
-        self.enqueue(self.open(task.id).await?, NOBODY, NewChunk::empty().under(ChunkClaim::CATCH_UP), ack)
-            .await;
-        match answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into())) {
+        self.enqueue(
+            self.open(task.id).await?,
+            NOBODY,
+            NewChunk::empty().under(ChunkClaim::CATCH_UP),
+            ack,
+        )
+        .await;
+        match answer
+            .await
+            .unwrap_or_else(|_| Err(ErrorCode::Internal.into()))
+        {
             Err(refusal) if refusal.code != ErrorCode::TaskNotActive => Err(refusal),
             _ => Ok(()),
         }
     }
 
     fn notify(&self, task: TaskId, provider: Option<AgentId>, command: impl FnOnce() -> Command) {
-        let Some(slot) = self.registry.live.lock().get(&task).cloned() else { return };
+        let Some(slot) = self.registry.live.lock().get(&task).cloned() else {
+            return;
+        };
         let Some(handle) = slot.get() else {
             // The stream is still opening, possibly with a stale record.
             let streams = self.clone();
-            runtime::spawn(async move { streams.command(task, || Command::Changed).await.map(drop) });
+            runtime::spawn(
+                async move { streams.command(task, || Command::Changed).await.map(drop) },
+            );
             return;
         };
         if let Some(provider) = provider {
@@ -111,7 +129,12 @@ impl Streams {
     }
 
     /// Waits until the store has the chunks that were emitted here, and those that were acknowledged anywhere.
-    pub(crate) async fn flush(&self, task: TaskId, by: AgentId, claim: ChunkClaim) -> Result<(), Refusal> {
+    pub(crate) async fn flush(
+        &self,
+        task: TaskId,
+        by: AgentId,
+        claim: ChunkClaim,
+    ) -> Result<(), Refusal> {
         let registry = &self.registry;
         let handle = match self.live_handle(task) {
             Some(handle) if handle.is_flushed() && claim.resume => return Ok(()),
@@ -124,11 +147,21 @@ impl Streams {
             None => return Ok(()),
         };
         let (ack, answer) = Ack::request(registry.context.environment.monotonic_ms());
-        if handle.inbox.push_always(Command::Emit { by, chunk: NewChunk::empty().under(claim), ack }).is_err()
+        if handle
+            .inbox
+            .push_always(Command::Emit {
+                by,
+                chunk: NewChunk::empty().under(claim),
+                ack,
+            })
+            .is_err()
         {
             return Ok(());
         }
-        match answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into())) {
+        match answer
+            .await
+            .unwrap_or_else(|_| Err(ErrorCode::Internal.into()))
+        {
             Err(refusal) if refusal.code.retryable() => Err(refusal),
             // The queue decides whether the claim is still valid.
             _ => Ok(()),

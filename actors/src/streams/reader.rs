@@ -34,7 +34,9 @@ pub struct ReaderOptions {
 /// How a stream ends for a reader whose next chunk is lost, whatever becomes of the task.
 pub(super) fn lost_ending() -> Ending {
     let code = ErrorCode::ChunksLost;
-    Ending::failed(Json::of(&serde_json::json!({ "type": code.reason(), "message": code.meaning() })))
+    Ending::failed(Json::of(
+        &serde_json::json!({ "type": code.reason(), "message": code.meaning() }),
+    ))
 }
 
 /// A reader's delivery state.
@@ -75,7 +77,9 @@ impl Requester for Join {
         let Self(outlet, reference) = self;
         match result.map_err(|refusal| refusal.code) {
             Ok(response) => _ = outlet.open(&reference, &response),
-            Err(ErrorCode::Internal) => outlet.fail_join(&reference, ErrorCode::JoinCrashed.reason()),
+            Err(ErrorCode::Internal) => {
+                outlet.fail_join(&reference, ErrorCode::JoinCrashed.reason())
+            }
             Err(code) => outlet.fail_join(&reference, code.reason()),
         }
     }
@@ -83,11 +87,18 @@ impl Requester for Join {
 
 impl Joining {
     pub fn new(
-        ReaderOptions { who, reads_parts, .. }: ReaderOptions,
+        ReaderOptions {
+            who, reads_parts, ..
+        }: ReaderOptions,
         outlet: Arc<Outlet>,
         reference: Ref,
     ) -> Self {
-        Self { who, reads_parts, reply: ReplyTo::to(Join(outlet.clone(), reference)), outlet }
+        Self {
+            who,
+            reads_parts,
+            reply: ReplyTo::to(Join(outlet.clone(), reference)),
+            outlet,
+        }
     }
 
     /// Accepts the join, and returns a reader that starts after `cursor`.
@@ -144,7 +155,9 @@ impl Reader {
 
     /// Tells the reader to discard all that it has read before this join.
     pub fn send_start_over(&mut self) -> Outcome {
-        let outcome = self.outlet.push(Class::Stream, STREAM_RESTART, &start_over());
+        let outcome = self
+            .outlet
+            .push(Class::Stream, STREAM_RESTART, &start_over());
         self.must_start_over = outcome != Outcome::Taken;
         outcome
     }
@@ -160,7 +173,10 @@ impl Reader {
     }
 
     fn write_chunks(&mut self, chunks: &[(u64, Json)]) -> Outcome {
-        let events = events_of(chunks.iter().map(|(seq, body)| (*seq, body)), self.reads_parts);
+        let events = events_of(
+            chunks.iter().map(|(seq, body)| (*seq, body)),
+            self.reads_parts,
+        );
         let bytes = Burst::new(self.outlet.topic(), events).pushes(&self.outlet);
         let outcome = self.outlet.write(Class::Stream, &[bytes]);
         if let (Outcome::Taken, Some((seq, _))) = (outcome, chunks.last()) {
@@ -179,8 +195,13 @@ impl Reader {
 
     /// Whether the reader's connection is full and has made no progress for `stall_ms`.
     pub fn is_stalled(&mut self, now_ms: u64, stall_ms: u64) -> bool {
-        let Mode::WaitsForRoom(progress) = &self.mode else { return false };
-        let Progress { since_ms, taken_bytes } = **progress;
+        let Mode::WaitsForRoom(progress) = &self.mode else {
+            return false;
+        };
+        let Progress {
+            since_ms,
+            taken_bytes,
+        } = **progress;
         if self.outlet.sink().taken_bytes() > taken_bytes {
             self.fall_behind(now_ms);
             return false;

@@ -95,7 +95,12 @@ impl Registry {
 
     /// A handle for sending a stream's messages to `node`.
     pub fn peer(&self, node: NodeKey, task: TaskId, follow: u64) -> Peer {
-        Peer { cluster: self.context.cluster.clone(), node, task, follow }
+        Peer {
+            cluster: self.context.cluster.clone(),
+            node,
+            task,
+            follow,
+        }
     }
 
     /// Claims a stream in the background, and sends the result to its actor.
@@ -105,9 +110,15 @@ impl Registry {
                 self.release_elsewhere(handle.task).await;
             }
             let (chunks_max, bytes_max) = self.head_bounds();
-            let result = self.context.store.claim_stream(handle.task, chunks_max, bytes_max).await;
-            let _stream_gone =
-                handle.inbox.push_always(Command::Claimed { follow, result: result.map(Box::new) });
+            let result = self
+                .context
+                .store
+                .claim_stream(handle.task, chunks_max, bytes_max)
+                .await;
+            let _stream_gone = handle.inbox.push_always(Command::Claimed {
+                follow,
+                result: result.map(Box::new),
+            });
         });
     }
 
@@ -126,13 +137,25 @@ impl Registry {
         }
         let number = self.next_number();
         let (done, released) = oneshot::channel();
-        self.releases.lock().insert(number, Release { waiting_for: others.clone(), done });
+        self.releases.lock().insert(
+            number,
+            Release {
+                waiting_for: others.clone(),
+                done,
+            },
+        );
         for node in others {
-            if !self.peer(node.clone(), task, number).tell(StreamPeerMessage::Release) {
+            if !self
+                .peer(node.clone(), task, number)
+                .tell(StreamPeerMessage::Release)
+            {
                 self.released(&node, number);
             }
         }
-        if tokio::time::timeout(Duration::from_millis(RELEASE_MS), released).await.is_err() {
+        if tokio::time::timeout(Duration::from_millis(RELEASE_MS), released)
+            .await
+            .is_err()
+        {
             self.releases.lock().remove(&number);
         }
     }
@@ -140,7 +163,9 @@ impl Registry {
     /// Records a node's reply to a release request.
     pub fn released(&self, node: &NodeKey, number: u64) {
         let mut releases = self.releases.lock();
-        let Some(release) = releases.get_mut(&number) else { return };
+        let Some(release) = releases.get_mut(&number) else {
+            return;
+        };
         release.waiting_for.retain(|waiting| waiting != node);
         if release.waiting_for.is_empty()
             && let Some(release) = releases.remove(&number)
@@ -159,15 +184,20 @@ impl Registry {
 
     pub fn head_bounds(&self) -> (usize, usize) {
         // Always load the last chunk: it may end in the middle of a character.
-        let chunks_max =
-            if self.memory_is_short() { 1 } else { self.context.limits.stream_buffer_chunks_max };
+        let chunks_max = if self.memory_is_short() {
+            1
+        } else {
+            self.context.limits.stream_buffer_chunks_max
+        };
         (chunks_max, self.context.limits.stream_buffer_bytes_max)
     }
 
     /// Reads the stored epoch, and sends it to the stream's actor.
     pub fn read_epoch(self: Arc<Self>, handle: Arc<Handle>) {
         span::spawn(async move {
-            let Ok(_place) = self.verifying.acquire().await else { return };
+            let Ok(_place) = self.verifying.acquire().await else {
+                return;
+            };
             match self.context.store.stream_head(handle.task, 0, 0).await {
                 Ok(head) => {
                     let _stream_gone = handle.inbox.push_always(Command::Verified(head.epoch));
@@ -193,7 +223,12 @@ impl Registry {
                 // The ending must follow the last chunk, which the owner may not have sent yet.
                 Ok(task) if task.status.is_final() => {
                     let (chunks_max, bytes_max) = self.head_bounds();
-                    match self.context.store.stream_head(task.id, chunks_max, bytes_max).await {
+                    match self
+                        .context
+                        .store
+                        .stream_head(task.id, chunks_max, bytes_max)
+                        .await
+                    {
                         Ok(head) => Command::EndRead(Box::new(head)),
                         Err(error) => Command::TaskRead(Err(error)),
                     }
@@ -218,9 +253,14 @@ impl Registry {
     }
 
     /// Replies with the task's stored record.
-    pub fn answer_with_task(self: Arc<Self>, task: TaskId, reply: oneshot::Sender<Result<Task, Refusal>>) {
+    pub fn answer_with_task(
+        self: Arc<Self>,
+        task: TaskId,
+        reply: oneshot::Sender<Result<Task, Refusal>>,
+    ) {
         span::spawn(async move {
-            let _caller_gone = reply.send(self.context.store.task(task).await.map_err(Refusal::from));
+            let _caller_gone =
+                reply.send(self.context.store.task(task).await.map_err(Refusal::from));
         });
     }
 
@@ -230,8 +270,14 @@ impl Registry {
 
     pub fn count_bytes(&self, before: usize, now: usize) {
         self.memory.fetch_add(now, Ordering::Relaxed);
-        let sum = self.memory.fetch_sub(before, Ordering::Relaxed).saturating_sub(before);
-        self.context.metrics.stream_bytes.set(i64::try_from(sum).unwrap_or(i64::MAX));
+        let sum = self
+            .memory
+            .fetch_sub(before, Ordering::Relaxed)
+            .saturating_sub(before);
+        self.context
+            .metrics
+            .stream_bytes
+            .set(i64::try_from(sum).unwrap_or(i64::MAX));
     }
 
     pub fn forget(&self, handle: &Arc<Handle>) {
@@ -247,10 +293,15 @@ impl Registry {
     /// Notifies an ended stream if its task, or the conversation that it had, was deleted.
     pub fn check_erasure(self: Arc<Self>, handle: Arc<Handle>, had_conversation: bool) {
         span::spawn(async move {
-            let Ok(_place) = self.verifying.acquire().await else { return };
+            let Ok(_place) = self.verifying.acquire().await else {
+                return;
+            };
             let is_erased = match self.context.store.task_without_input(handle.task).await {
                 Ok(task) => {
-                    had_conversation && task.queue.is_some_and(|record| record.links.conversation.is_none())
+                    had_conversation
+                        && task
+                            .queue
+                            .is_some_and(|record| record.links.conversation.is_none())
                 }
                 Err(error) => error == StoreError::NotFound,
             };
@@ -272,14 +323,23 @@ impl Registry {
         span::spawn(async move {
             let read = async {
                 let bytes_max = self.context.limits.stream_read_bytes_max;
-                let chunks = self.context.store.read_chunks(handle.task, after, upto, bytes_max).await?;
-                let mut chunks = chunks.into_iter().map(|chunk| (chunk.seq, chunk.body)).collect();
+                let chunks = self
+                    .context
+                    .store
+                    .read_chunks(handle.task, after, upto, bytes_max)
+                    .await?;
+                let mut chunks = chunks
+                    .into_iter()
+                    .map(|chunk| (chunk.seq, chunk.body))
+                    .collect();
                 if !reads_parts {
                     self.add_kept_text(handle.task, &mut chunks).await?;
                 }
                 Ok(chunks)
             };
-            let _stream_gone = handle.inbox.push_always(Command::Fetched(reader, read.await));
+            let _stream_gone = handle
+                .inbox
+                .push_always(Command::Fetched(reader, read.await));
         });
     }
 
@@ -294,9 +354,16 @@ impl Registry {
         reply: oneshot::Sender<Result<Reading, Refusal>>,
     ) {
         span::spawn(async move {
-            let result = self.context.store.read_chunks(task, after, upto, bytes_max).await;
+            let result = self
+                .context
+                .store
+                .read_chunks(task, after, upto, bytes_max)
+                .await;
             let result = result.map_err(Refusal::from).map(|chunks| {
-                reading.chunks = chunks.into_iter().map(|chunk| (chunk.seq, chunk.body)).collect();
+                reading.chunks = chunks
+                    .into_iter()
+                    .map(|chunk| (chunk.seq, chunk.body))
+                    .collect();
                 let last = reading.chunks.last().map(|(seq, _)| *seq);
                 if last.is_some_and(|last| last < reading.seq) {
                     reading.ending = None;
@@ -308,8 +375,16 @@ impl Registry {
     }
 
     /// Starts a stream's actor from its stored head, as the owner or as a follower that looks for one.
-    pub async fn start(self: &Arc<Self>, head: StreamHead, is_owner: bool) -> Result<Arc<Handle>, Refusal> {
-        let tail = Tail { seq: head.last_seq, ended: head.task.status.is_final(), stalled_since: None };
+    pub async fn start(
+        self: &Arc<Self>,
+        head: StreamHead,
+        is_owner: bool,
+    ) -> Result<Arc<Handle>, Refusal> {
+        let tail = Tail {
+            seq: head.last_seq,
+            ended: head.task.status.is_final(),
+            stalled_since: None,
+        };
         let handle = Arc::new(Handle {
             task: head.task.id,
             parties: RwLock::new(head.task.parties()),
@@ -317,11 +392,18 @@ impl Registry {
             awaits_store: AtomicBool::new(false),
             bucket: Mutex::default(),
             tail: watch::Sender::new(tail),
-            is_held: AtomicBool::new(is_owner && head.epoch != 0 && !self.context.cluster.is_alone()),
+            is_held: AtomicBool::new(
+                is_owner && head.epoch != 0 && !self.context.cluster.is_alone(),
+            ),
             parked: Mutex::default(),
         });
         let supervisor = self.supervisor.supervisor().ok_or(ErrorCode::Draining)?;
-        let arguments = Arguments { handle: handle.clone(), registry: self.clone(), head, is_owner };
+        let arguments = Arguments {
+            handle: handle.clone(),
+            registry: self.clone(),
+            head,
+            is_owner,
+        };
         Actor::spawn_linked(None, StreamActor, arguments, supervisor)
             .await
             .map_err(|_| Refusal::new(ErrorCode::Internal))?;

@@ -22,7 +22,10 @@ impl Unopened {
     }
 
     pub fn add(&self, task: &Task) {
-        self.0.insert(task.id, UnopenedTask::Current(Box::new(task.without_input())));
+        self.0.insert(
+            task.id,
+            UnopenedTask::Current(Box::new(task.without_input())),
+        );
     }
 
     pub fn update(&self, task: &Task) {
@@ -31,7 +34,9 @@ impl Unopened {
         } else {
             self.0.with(&task.id, |known| match known {
                 // A batch of its own may be announced after a later one of the dispatcher.
-                UnopenedTask::Current(known) if task.supersedes(known) => **known = task.without_input(),
+                UnopenedTask::Current(known) if task.supersedes(known) => {
+                    **known = task.without_input()
+                }
                 _ => {}
             });
         }

@@ -37,11 +37,19 @@ impl Admission {
     async fn admit_bytes(&self, task: &Task) -> Result<(), Refusal> {
         let bytes = RECORD_BYTES + task.input_bytes();
         if task.parent().is_some() {
-            return self.context.quotas.admit_running(task.client_owner, bytes).await;
+            return self
+                .context
+                .quotas
+                .admit_running(task.client_owner, bytes)
+                .await;
         }
-        let Err(refusal) = self.context.quotas.admit(task.client_owner, bytes).await else { return Ok(()) };
+        let Err(refusal) = self.context.quotas.admit(task.client_owner, bytes).await else {
+            return Ok(());
+        };
         // A repeat stores nothing, and its client has to learn that the task exists.
-        let Some(request) = task.payment.request else { return Err(refusal) };
+        let Some(request) = task.payment.request else {
+            return Err(refusal);
+        };
         match self.context.store.task_of_request(request).await {
             Ok(earlier) if task.created_at.ms_since(earlier.created_at) <= KEPT_MS => Ok(()),
             _ => Err(refusal),
@@ -49,7 +57,11 @@ impl Admission {
     }
 
     /// Loads the provider and checks that this client may give it tasks.
-    pub(crate) async fn provider(&self, client: &Agent, provider: AgentId) -> Result<Agent, Refusal> {
+    pub(crate) async fn provider(
+        &self,
+        client: &Agent,
+        provider: AgentId,
+    ) -> Result<Agent, Refusal> {
         counterpart(
             self.context.store.as_ref(),
             self.context.environment.now(),
@@ -61,11 +73,19 @@ impl Admission {
         .await
     }
 
-    pub(crate) fn require_capabilities(&self, provider: &Agent, capability: &str) -> Result<(), Refusal> {
+    pub(crate) fn require_capabilities(
+        &self,
+        provider: &Agent,
+        capability: &str,
+    ) -> Result<(), Refusal> {
         if provider.handlers.has_trigger(capability) {
             let message = "has a value that Muster reserves for delivering messages, offers or votes. Choose another \
              capability";
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "capability", message));
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "capability",
+                message,
+            ));
         }
         if !self.settings.verify_capabilities {
             return Ok(());
@@ -106,8 +126,8 @@ impl Admission {
             .price
             .or(request.up_to)
             .filter(|_| provider.is_none_or(|provider| provider.id != client.id));
-        let has_handler_price =
-            provider.is_some_and(|provider| provider.handlers.terms(&request.capability).price.is_some());
+        let has_handler_price = provider
+            .is_some_and(|provider| provider.handlers.terms(&request.capability).price.is_some());
         if has_handler_price || request.agreement_id.is_some() || request.up_to.is_some() {
             return self.held_payment(price, request.max_price).await;
         }
@@ -130,13 +150,21 @@ impl Admission {
         is_held: bool,
     ) -> Result<Payment, Refusal> {
         let payment = Payment::new(price, price_max, self.ledger.platform_fee_bps, is_held)?;
-        let is_unmetered = payment.is_priced() && !self.context.upgrades.allows(Feature::PaidWork).await?;
-        Ok(Payment { is_unmetered, ..payment })
+        let is_unmetered =
+            payment.is_priced() && !self.context.upgrades.allows(Feature::PaidWork).await?;
+        Ok(Payment {
+            is_unmetered,
+            ..payment
+        })
     }
 
     /// An agreement under which this client may buy. Any agent of its buyer's owner may, because any of them may continue the
     /// task that has negotiated it.
-    pub(crate) async fn agreement(&self, client: &Agent, id: AgreementId) -> Result<Document, Refusal> {
+    pub(crate) async fn agreement(
+        &self,
+        client: &Agent,
+        id: AgreementId,
+    ) -> Result<Document, Refusal> {
         self.context.upgrades.require(Feature::PaidWork).await?;
         let unknown = || {
             Refusal::field(

@@ -29,14 +29,24 @@ use crate::reports::analytics::Analytics;
 pub(crate) fn publish_handoff(pubsub: &PubSub, handoff: &Handoff, task: &Task) {
     let update = handoff.update(task);
     for party in [handoff.from, handoff.to] {
-        pubsub.publish(&messages_topic(party), event::HANDOFF_UPDATED, update.clone());
+        pubsub.publish(
+            &messages_topic(party),
+            event::HANDOFF_UPDATED,
+            update.clone(),
+        );
     }
 }
 
 /// Tells a sender of a verdict that was stored with a task.
 pub(crate) fn publish_verdict(pubsub: &PubSub, sender: AgentId, id: MessageId, verdict: &Verdict) {
-    let settled =
-        || Json::of(&Settled { id, status: verdict.status(), reason: verdict.reason(), retry_count: 0 });
+    let settled = || {
+        Json::of(&Settled {
+            id,
+            status: verdict.status(),
+            reason: verdict.reason(),
+            retry_count: 0,
+        })
+    };
     pubsub.publish_with(&messages_topic(sender), event::MESSAGE_STATUS, settled);
 }
 
@@ -67,7 +77,8 @@ impl Announcer {
 
     pub(crate) fn notify_submitted(&self, task: &Task, hiring: Option<&Hiring>) {
         self.analytics.record(Event::TaskCreated(task));
-        self.news.tell(task, hiring, Change::Given(task.updated_at), None);
+        self.news
+            .tell(task, hiring, Change::Given(task.updated_at), None);
         if task.status.is_final() {
             self.analytics.record(Event::TaskEnded(task));
             self.news.tell(task, hiring, Change::Ended, None);
@@ -103,9 +114,12 @@ impl Announcer {
         self.count_earned(task);
         self.traces.end(task);
         self.retention.note_ended();
-        self.context
-            .quotas
-            .add(task.client_owner, task.output.as_ref().map_or(0, |output| output.as_bytes().len()));
+        self.context.quotas.add(
+            task.client_owner,
+            task.output
+                .as_ref()
+                .map_or(0, |output| output.as_bytes().len()),
+        );
         if let Some(trigger) = task.trigger() {
             if let Some((id, verdict)) = handling::verdict(task) {
                 publish_verdict(&self.context.pubsub, trigger.from_agent_id, id, &verdict);

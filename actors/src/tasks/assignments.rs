@@ -28,7 +28,11 @@ pub struct Assignments {
 impl Assignments {
     /// The tasks that an agent may replay, newest first, without their inputs. A page may be short.
     pub async fn parked(&self, agent: &Agent, request: PageRequest) -> StoreResult<Page<Task>> {
-        let mut page = self.context.store.parked_tasks(agent.id, agent.owner, request).await?;
+        let mut page = self
+            .context
+            .store
+            .parked_tasks(agent.id, agent.owner, request)
+            .await?;
         for task in std::mem::take(&mut page.items) {
             if self.access.may_replay(&task, agent.id).await? {
                 page.items.push(task);
@@ -43,7 +47,9 @@ impl Assignments {
         if !self.access.may_replay(&task, agent).await? {
             return Err(ErrorCode::NotFound.into());
         }
-        let task = self.with_outcome(self.queries.with_input(&task).await?).await?;
+        let task = self
+            .with_outcome(self.queries.with_input(&task).await?)
+            .await?;
         let record = task.queue.as_ref().ok_or(ErrorCode::NotFound)?;
         let checkpoint = store.worker_checkpoint(id).await?;
         let records = match record.recorded {
@@ -61,7 +67,9 @@ impl Assignments {
             last_seq: 0,
             checkpoint: checkpoint.as_ref(),
             records,
-            conversation: conversation.as_ref().map(|conversation| conversation.name.as_str()),
+            conversation: conversation
+                .as_ref()
+                .map(|conversation| conversation.name.as_str()),
             check_budget: false,
             has_room: false,
             moved: false,
@@ -70,7 +78,9 @@ impl Assignments {
 
     /// A claim as its worker gets it. A large input and the records are loaded only now, so that they do not wait in memory.
     pub async fn of_claim(&self, job: &Job) -> Result<Json, Refusal> {
-        let Some(task) = job.task() else { return Ok(Json::null()) };
+        let Some(task) = job.task() else {
+            return Ok(Json::null());
+        };
         let whole = self.for_worker(task, job.checkpoint.as_ref()).await?;
         let records = match job.record().and_then(|record| record.recorded) {
             Some(_) => Some(Box::pin(self.context.store.step_records(job.id, 0, false)).await?),
@@ -100,10 +110,20 @@ impl Assignments {
     }
 
     /// Gives a cleanup task the output or error of the task that deferred it.
-    pub(crate) async fn with_outcome<'a>(&self, mut task: Cow<'a, Task>) -> Result<Cow<'a, Task>, Refusal> {
-        let Some(ended) = task.cleanup().map(|cleanup| cleanup.task_id) else { return Ok(task) };
+    pub(crate) async fn with_outcome<'a>(
+        &self,
+        mut task: Cow<'a, Task>,
+    ) -> Result<Cow<'a, Task>, Refusal> {
+        let Some(ended) = task.cleanup().map(|cleanup| cleanup.task_id) else {
+            return Ok(task);
+        };
         let document = Box::pin(self.ending_document(ended, &task)).await?;
-        if let Some(cleanup) = task.to_mut().queue.as_mut().and_then(|record| record.cleanup_of.as_mut()) {
+        if let Some(cleanup) = task
+            .to_mut()
+            .queue
+            .as_mut()
+            .and_then(|record| record.cleanup_of.as_mut())
+        {
             cleanup.document = document;
         }
         Ok(task)
@@ -111,8 +131,12 @@ impl Assignments {
 
     async fn ending_document(&self, ended: TaskId, cleanup: &Task) -> StoreResult<Option<Json>> {
         let store = &self.context.store;
-        let Some(ended) = if_found(store.task_without_input(ended).await)? else { return Ok(None) };
-        let Some(record) = ended.queue.as_ref().filter(|record| !record.is_erased) else { return Ok(None) };
+        let Some(ended) = if_found(store.task_without_input(ended).await)? else {
+            return Ok(None);
+        };
+        let Some(record) = ended.queue.as_ref().filter(|record| !record.is_erased) else {
+            return Ok(None);
+        };
         // A deletion cancels a conversation's tasks before it erases them.
         if let Some(conversation) = record.links.conversation
             && store.conversation(conversation).await?.is_none()
@@ -121,7 +145,10 @@ impl Assignments {
         }
         // A worker that has left the task must not learn what another owner's worker has answered.
         let may_see = cleanup.client_owner.is_some() && cleanup.client_owner == ended.client_owner
-            || self.access.may_see_results(&ended, Inspector::Agent(cleanup.client)).await?;
+            || self
+                .access
+                .may_see_results(&ended, Inspector::Agent(cleanup.client))
+                .await?;
         Ok(ended.output.or(ended.error).filter(|_| may_see))
     }
 }

@@ -50,9 +50,20 @@ impl BulkActions {
         let page = self
             .context
             .store
-            .tasks(filter, PageRequest { limit: if is_dry_run { 1 } else { PAGE_TASKS }, after })
+            .tasks(
+                filter,
+                PageRequest {
+                    limit: if is_dry_run { 1 } else { PAGE_TASKS },
+                    after,
+                },
+            )
             .await?;
-        let mut result = BulkResult { matching: page.total, done: 0, refused: Vec::new(), cursor: None };
+        let mut result = BulkResult {
+            matching: page.total,
+            done: 0,
+            refused: Vec::new(),
+            cursor: None,
+        };
         if is_dry_run {
             return Ok((result, None));
         }
@@ -61,7 +72,11 @@ impl BulkActions {
         for task in page.items.into_iter().rev() {
             acts.push(self.act_on(principal, &action, task));
         }
-        for outcome in futures_util::stream::iter(acts).buffered(AT_ONCE).collect::<Vec<_>>().await {
+        for outcome in futures_util::stream::iter(acts)
+            .buffered(AT_ONCE)
+            .collect::<Vec<_>>()
+            .await
+        {
             match outcome {
                 Ok(()) => result.done += 1,
                 Err(refusal) => result.refused.push(refusal),
@@ -70,23 +85,37 @@ impl BulkActions {
         Ok((result, page.next))
     }
 
-    async fn act_on(&self, principal: &Principal, action: &Action, task: Task) -> Result<(), BulkRefusal> {
+    async fn act_on(
+        &self,
+        principal: &Principal,
+        action: &Action,
+        task: Task,
+    ) -> Result<(), BulkRefusal> {
         let task_id = task.id;
         let outcome = match action {
             Action::Retry => Box::pin(self.retry_once(task)).await,
             Action::Cancel => {
-                match self.cancellation.withdraw_as(principal.agent, task_id, Withdrawal::default()).await {
+                match self
+                    .cancellation
+                    .withdraw_as(principal.agent, task_id, Withdrawal::default())
+                    .await
+                {
                     // It has ended with its parent, or by itself.
                     Err(refusal) if refusal.code == ErrorCode::TaskNotActive => Ok(()),
                     cancelled => cancelled.map(drop),
                 }
             }
             Action::Answer(answer) => {
-                let client = Principal { agent: Some(task.client), ..principal.clone() };
+                let client = Principal {
+                    agent: Some(task.client),
+                    ..principal.clone()
+                };
                 match Action::answers(answer, &task) {
-                    Ok(answers) => {
-                        self.replies.answer(Requester::Account(&client), task_id, answers).await.map(drop)
-                    }
+                    Ok(answers) => self
+                        .replies
+                        .answer(Requester::Account(&client), task_id, answers)
+                        .await
+                        .map(drop),
                     Err(refusal) => Err(refusal),
                 }
             }
@@ -103,6 +132,9 @@ impl BulkActions {
         if !client.status.may_connect() {
             return Err(ErrorCode::AgentUnavailable.into());
         }
-        self.retries.retry(&client, task, &RetryRequest::default(), None).await.map(drop)
+        self.retries
+            .retry(&client, task, &RetryRequest::default(), None)
+            .await
+            .map(drop)
     }
 }

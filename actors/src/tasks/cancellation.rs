@@ -41,16 +41,30 @@ impl Cancellation {
         let ending = Ending::cancelled(Some("its client was banned"));
         // In this order, so that a task that starts meanwhile is not missed.
         for status in [TaskStatus::Pending, TaskStatus::InProgress] {
-            let filter = TaskFilter { client: Some(client), status: Some(status), ..TaskFilter::default() };
-            let mut request = Some(PageRequest { limit: AT_ONCE, after: None });
+            let filter = TaskFilter {
+                client: Some(client),
+                status: Some(status),
+                ..TaskFilter::default()
+            };
+            let mut request = Some(PageRequest {
+                limit: AT_ONCE,
+                after: None,
+            });
             while let Some(next) = request {
                 let page = self.context.store.tasks(filter.clone(), next).await?;
-                let cancel =
-                    page.items.iter().map(|task| self.endings.finish(task.id, ending.clone(), None, None));
+                let cancel = page
+                    .items
+                    .iter()
+                    .map(|task| self.endings.finish(task.id, ending.clone(), None, None));
                 let mut refusals = join_all(cancel).await.into_iter().filter_map(Result::err);
                 // Any other refusal means that the task has ended by itself.
-                refusals.find(|refusal| refusal.code.retryable()).map_or(Ok(()), Err)?;
-                request = page.next.map(|after| PageRequest { after: Some(after), ..next });
+                refusals
+                    .find(|refusal| refusal.code.retryable())
+                    .map_or(Ok(()), Err)?;
+                request = page.next.map(|after| PageRequest {
+                    after: Some(after),
+                    ..next
+                });
             }
         }
         Ok(())
@@ -63,7 +77,9 @@ impl Cancellation {
         reason: Option<&str>,
     ) -> Result<Task, Refusal> {
         self.access.as_client(requester, id).await?;
-        self.endings.finish(id, Ending::cancelled(reason), requester.agent(), None).await
+        self.endings
+            .finish(id, Ending::cancelled(reason), requester.agent(), None)
+            .await
     }
 
     /// Like [`Self::cancel`], as a request has it. Repeating one for the descendants finishes what it has begun.
@@ -73,7 +89,11 @@ impl Cancellation {
         id: TaskId,
         request: Withdrawal,
     ) -> Result<Task, Refusal> {
-        Box::pin(self.access.as_client_or_roots_user(requester, id, runs_in_background)).await?;
+        Box::pin(
+            self.access
+                .as_client_or_roots_user(requester, id, runs_in_background),
+        )
+        .await?;
         self.withdraw_as(requester.agent(), id, request).await
     }
 
@@ -85,23 +105,45 @@ impl Cancellation {
         request: Withdrawal,
     ) -> Result<Task, Refusal> {
         let reaches_descendants = request.reaches_descendants();
-        let task =
-            match self.endings.finish(id, Ending::cancelled(request.reason().as_deref()), by, None).await {
-                cancelled if !reaches_descendants => return cancelled,
-                Err(refusal) if refusal.code == ErrorCode::TaskNotActive => {
-                    self.context.store.task(id).await?
-                }
-                cancelled => cancelled?,
-            };
-        while self.cancel_each(self.context.store.open_descendants(id, CANCELLED_AT_ONCE).await?).await? {}
+        let task = match self
+            .endings
+            .finish(id, Ending::cancelled(request.reason().as_deref()), by, None)
+            .await
+        {
+            cancelled if !reaches_descendants => return cancelled,
+            Err(refusal) if refusal.code == ErrorCode::TaskNotActive => {
+                self.context.store.task(id).await?
+            }
+            cancelled => cancelled?,
+        };
+        while self
+            .cancel_each(
+                self.context
+                    .store
+                    .open_descendants(id, CANCELLED_AT_ONCE)
+                    .await?,
+            )
+            .await?
+        {}
         Ok(task)
     }
 
     /// Cancels descendants. Returns whether there were any.
     pub(crate) async fn cancel_each(&self, tasks: Vec<TaskId>) -> Result<bool, Refusal> {
         let ending = Ending::cancelled(Some("a parent or ancestor task was cancelled"));
-        let events = tasks.iter().map(|task| (*task, Event::End(ending.clone(), None))).collect();
-        let mut refusals = self.queues.calls.apply_all(events).await.into_iter().filter_map(Result::err);
-        refusals.find(|refusal| refusal.code != ErrorCode::TaskNotActive).map_or(Ok(!tasks.is_empty()), Err)
+        let events = tasks
+            .iter()
+            .map(|task| (*task, Event::End(ending.clone(), None)))
+            .collect();
+        let mut refusals = self
+            .queues
+            .calls
+            .apply_all(events)
+            .await
+            .into_iter()
+            .filter_map(Result::err);
+        refusals
+            .find(|refusal| refusal.code != ErrorCode::TaskNotActive)
+            .map_or(Ok(!tasks.is_empty()), Err)
     }
 }

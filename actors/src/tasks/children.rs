@@ -15,7 +15,9 @@ use muster_protocol::tasks::record::links::Links;
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::terms::QueueRecord;
 use muster_protocol::tasks::record::{Task, TaskRequest, TaskStatus};
-use muster_protocol::tasks::steps::children::{ChildOutcome, ChildRequest, ChildrenRequest, CreatedChild};
+use muster_protocol::tasks::steps::children::{
+    ChildOutcome, ChildRequest, ChildrenRequest, CreatedChild,
+};
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
 use super::access::TaskAccess;
@@ -61,7 +63,11 @@ enum Prepared {
 
 impl Prepared {
     const fn submission(&self) -> Option<&Submission> {
-        if let Self::New(new) = self { Some(new) } else { None }
+        if let Self::New(new) = self {
+            Some(new)
+        } else {
+            None
+        }
     }
 }
 
@@ -84,8 +90,16 @@ impl Children {
         request: TaskRequest,
         key: Option<RequestHash>,
     ) -> Result<Created, Refusal> {
-        let wanted = vec![Wanted { request, key, record: None, may_continue: false }];
-        Box::pin(self.create_all(worker, parent, wanted)).await?.pop().ok_or(ErrorCode::Internal)?
+        let wanted = vec![Wanted {
+            request,
+            key,
+            record: None,
+            may_continue: false,
+        }];
+        Box::pin(self.create_all(worker, parent, wanted))
+            .await?
+            .pop()
+            .ok_or(ErrorCode::Internal)?
     }
 
     /// Creates children in one batch. Each is refused on its own, unless the refusal may pass.
@@ -97,25 +111,39 @@ impl Children {
     ) -> Result<Vec<CreatedChild>, Refusal> {
         request.check()?;
         let wanted = |ChildRequest { task, record }| {
-            let key = task.key.as_deref().filter(|key| !key.is_empty()).map(|key| child_key(parent, key));
+            let key = task
+                .key
+                .as_deref()
+                .filter(|key| !key.is_empty())
+                .map(|key| child_key(parent, key));
             Wanted {
-                request: TaskRequest { parent_task_id: Some(parent), ..task },
+                request: TaskRequest {
+                    parent_task_id: Some(parent),
+                    ..task
+                },
                 key,
                 record,
                 may_continue: true,
             }
         };
-        let created =
-            Box::pin(self.create_all(worker, parent, request.children.into_iter().map(wanted).collect()))
-                .await?;
+        let created = Box::pin(self.create_all(
+            worker,
+            parent,
+            request.children.into_iter().map(wanted).collect(),
+        ))
+        .await?;
         let shown = |created: Result<Created, Refusal>| match created {
-            Ok(Created { task, existed }) => {
-                Ok(CreatedChild { child: Some(ChildOutcome::of(&task)), refusal: None, existed })
-            }
+            Ok(Created { task, existed }) => Ok(CreatedChild {
+                child: Some(ChildOutcome::of(&task)),
+                refusal: None,
+                existed,
+            }),
             Err(refusal) if refusal.code.retryable() => Err(refusal),
-            Err(refusal) => {
-                Ok(CreatedChild { child: None, refusal: Some(refusal.response()), existed: false })
-            }
+            Err(refusal) => Ok(CreatedChild {
+                child: None,
+                refusal: Some(refusal.response()),
+                existed: false,
+            }),
         };
         created.into_iter().map(shown).collect()
     }
@@ -133,14 +161,28 @@ impl Children {
         for child in wanted {
             prepared.push(self.prepare_child(worker, &parent, child).await);
         }
-        let new: Vec<&Submission> = prepared.iter().flatten().filter_map(Prepared::submission).collect();
-        let mut answers = self.submissions.submit_children(parent.id, &new).await.into_iter();
+        let new: Vec<&Submission> = prepared
+            .iter()
+            .flatten()
+            .filter_map(Prepared::submission)
+            .collect();
+        let mut answers = self
+            .submissions
+            .submit_children(parent.id, &new)
+            .await
+            .into_iter();
         let mut children = Vec::new();
         for (child, key) in prepared.into_iter().zip(keys) {
             children.push(match child {
-                Ok(Prepared::Completed(task)) => Ok(Created { task: *task, existed: true }),
+                Ok(Prepared::Completed(task)) => Ok(Created {
+                    task: *task,
+                    existed: true,
+                }),
                 Ok(Prepared::New(new)) => match answers.next().ok_or(ErrorCode::Internal)? {
-                    Ok(()) => Ok(Created { task: Arc::unwrap_or_clone(new.task), existed: false }),
+                    Ok(()) => Ok(Created {
+                        task: Arc::unwrap_or_clone(new.task),
+                        existed: false,
+                    }),
                     Err(refusal) => self.after_refusal(key, Some(&new.task), refusal).await,
                 },
                 Err(refusal) => self.after_refusal(key, None, refusal).await,
@@ -174,10 +216,18 @@ impl Children {
         origin: ChildOrigin,
     ) -> Result<Option<Task>, Refusal> {
         let child = Arc::new(child);
-        let Err(refusal) = self.submissions.submit_child_with_origin(child.clone(), origin).await else {
+        let Err(refusal) = self
+            .submissions
+            .submit_child_with_origin(child.clone(), origin)
+            .await
+        else {
             return Ok(None);
         };
-        Ok(Some(self.after_refusal(child.payment.request, Some(&child), refusal).await?.task))
+        Ok(Some(
+            self.after_refusal(child.payment.request, Some(&child), refusal)
+                .await?
+                .task,
+        ))
     }
 
     /// A known key gives its child, whatever else the request was refused for. Otherwise, if a budget that waits or asks has
@@ -189,7 +239,10 @@ impl Children {
         refusal: Refusal,
     ) -> Result<Created, Refusal> {
         if let Some(task) = self.child_of_key(key).await? {
-            return Ok(Created { task, existed: true });
+            return Ok(Created {
+                task,
+                existed: true,
+            });
         }
         if let Some(child) = child.filter(|_| refusal.code == ErrorCode::BudgetSpent)
             && let Some(wait_ms) = Box::pin(self.usage.stop_for_price(child)).await?
@@ -206,9 +259,15 @@ impl Children {
         wanted: Wanted,
     ) -> Result<Prepared, Refusal> {
         let may_have_former = parent.is_retry() || wanted.record.is_some();
-        let former = if may_have_former { Box::pin(self.former_child(parent, &wanted)).await? } else { None };
+        let former = if may_have_former {
+            Box::pin(self.former_child(parent, &wanted)).await?
+        } else {
+            None
+        };
         match former {
-            None => Ok(Prepared::New(self.build_child(worker, parent, wanted).await?.into())),
+            None => Ok(Prepared::New(
+                self.build_child(worker, parent, wanted).await?.into(),
+            )),
             Some(former) if former.status == TaskStatus::Completed => {
                 Ok(Prepared::Completed(Box::new(former)))
             }
@@ -216,9 +275,12 @@ impl Children {
             Some(former) if !former.status.is_final() => Err(ErrorCode::Overloaded.into()),
             Some(former) => {
                 let mut child = self.build_child(worker, parent, wanted).await?;
-                let continued =
-                    Box::pin(self.continuation.prepare(child.clone(), &former, &RetryRequest::default()))
-                        .await;
+                let continued = Box::pin(self.continuation.prepare(
+                    child.clone(),
+                    &former,
+                    &RetryRequest::default(),
+                ))
+                .await;
                 let (new, copied_bytes) = match continued {
                     Err(refusal) if refusal.field.as_deref() == Some("from") => {
                         if former.parent() != Some(parent.id) {
@@ -251,51 +313,85 @@ impl Children {
             found => found,
         };
         let Some(child) = child else { return Ok(None) };
-        let Some(newest) = self.context.store.current_retry(child.id).await? else { return Ok(Some(child)) };
+        let Some(newest) = self.context.store.current_retry(child.id).await? else {
+            return Ok(Some(child));
+        };
         let newest = self.stored_child(newest).await?;
         // A retry under another parent belongs to a second line of work, which a client has asked for with `from`.
         let is_own = newest.parent() == child.parent()
-            || parent.predecessors().any(|earlier| newest.parent() == Some(earlier));
+            || parent
+                .predecessors()
+                .any(|earlier| newest.parent() == Some(earlier));
         Ok(Some(if is_own { newest } else { child }))
     }
 
-    async fn former_child_by_key(&self, parent: &Task, wanted: &Wanted) -> Result<Option<Task>, Refusal> {
-        let key = wanted.request.key.as_deref().filter(|_| wanted.may_continue);
-        let Some((key, record)) = key.zip(parent.queue.as_ref()) else { return Ok(None) };
+    async fn former_child_by_key(
+        &self,
+        parent: &Task,
+        wanted: &Wanted,
+    ) -> Result<Option<Task>, Refusal> {
+        let key = wanted
+            .request
+            .key
+            .as_deref()
+            .filter(|_| wanted.may_continue);
+        let Some((key, record)) = key.zip(parent.queue.as_ref()) else {
+            return Ok(None);
+        };
         for earlier in parent.predecessors() {
-            let Some(child) = self.child_of_key(Some(child_key(earlier, key))).await? else { continue };
+            let Some(child) = self.child_of_key(Some(child_key(earlier, key))).await? else {
+                continue;
+            };
             if record.continues.contains(&earlier) {
                 return Ok(Some(child));
             }
             // With `from`, the records decide which children start anew. A child that no record names was cut short.
             let has_same_target = match wanted.request.capability.as_str() {
-                "" => wanted.request.provider_agent_id.is_none_or(|provider| provider == child.provider),
+                "" => wanted
+                    .request
+                    .provider_agent_id
+                    .is_none_or(|provider| provider == child.provider),
                 capability => capability == child.capability,
             };
             let is_same = has_same_target
                 && child.agreement() == wanted.request.agreement_id
                 && child.input == wanted.request.input.clone().unwrap_or_else(Json::null);
             let was_cut_short = is_same
-                && !self.context.store.is_recorded_child(parent.predecessors().collect(), child.id).await?;
+                && !self
+                    .context
+                    .store
+                    .is_recorded_child(parent.predecessors().collect(), child.id)
+                    .await?;
             return Ok(Some(child).filter(|_| was_cut_short));
         }
         Ok(None)
     }
 
-    async fn former_child_by_record(&self, parent: &Task, wanted: &Wanted) -> Result<Option<Task>, Refusal> {
-        let Some(record) = wanted.record else { return Ok(None) };
+    async fn former_child_by_record(
+        &self,
+        parent: &Task,
+        wanted: &Wanted,
+    ) -> Result<Option<Task>, Refusal> {
+        let Some(record) = wanted.record else {
+            return Ok(None);
+        };
         match self.withdrawn_child(parent.id, record).await {
             Ok(None) | Err(StoreError::NotFound) => {}
             found => return Ok(found?),
         }
-        let Some(id) = self.context.store.former_child(parent.id, record).await? else { return Ok(None) };
+        let Some(id) = self.context.store.former_child(parent.id, record).await? else {
+            return Ok(None);
+        };
         self.stored_child(id).await.map(Some)
     }
 
     /// The child that lost a race in an earlier try of this task.
     async fn withdrawn_child(&self, parent: TaskId, record: u32) -> StoreResult<Option<Task>> {
         let record = self.context.store.step_record(parent, record).await?;
-        let Some(id) = record.child.filter(|_| record.status == StepStatus::Withdrawn) else {
+        let Some(id) = record
+            .child
+            .filter(|_| record.status == StepStatus::Withdrawn)
+        else {
             return Ok(None);
         };
         let child = self.context.store.task_without_input(id).await?;
@@ -311,22 +407,43 @@ impl Children {
     }
 
     fn links_below(&self, worker: &Agent, parent: &Task) -> Result<Links, Refusal> {
-        let Links { conversation, mut ancestors, .. } =
-            parent.queue.as_ref().map(|record| record.links.clone()).unwrap_or_default();
+        let Links {
+            conversation,
+            mut ancestors,
+            ..
+        } = parent
+            .queue
+            .as_ref()
+            .map(|record| record.links.clone())
+            .unwrap_or_default();
         ancestors.push(parent.id);
         let limit = limit!(self.context.limits, task_depth_max);
         if ancestors.len() >= limit.value {
             return Err(limit.refusal(ErrorCode::LimitReached).named(FIELD));
         }
-        let budget_root =
-            parent.budget_root().filter(|_| worker.shares_owner_with(parent.client, parent.client_owner));
+        let budget_root = parent
+            .budget_root()
+            .filter(|_| worker.shares_owner_with(parent.client, parent.client_owner));
         let depth = ancestors.iter().position(|task| Some(*task) == budget_root);
         let (has_budget, budget_depth) = (depth.is_some(), depth.unwrap_or_default());
-        Ok(Links { conversation, ancestors, has_budget, budget_depth, ..Links::default() })
+        Ok(Links {
+            conversation,
+            ancestors,
+            has_budget,
+            budget_depth,
+            ..Links::default()
+        })
     }
 
-    async fn build_child(&self, worker: &Agent, parent: &Task, wanted: Wanted) -> Result<Task, Refusal> {
-        let Wanted { mut request, key, .. } = wanted;
+    async fn build_child(
+        &self,
+        worker: &Agent,
+        parent: &Task,
+        wanted: Wanted,
+    ) -> Result<Task, Refusal> {
+        let Wanted {
+            mut request, key, ..
+        } = wanted;
         let links = self.links_below(worker, parent)?;
         request.external_client = parent.external_client.clone().or(request.external_client);
         if worker.shares_owner_with(parent.client, parent.client_owner) {
@@ -342,10 +459,15 @@ impl Children {
         }
         let budget_root = parent.budget_root().filter(|_| links.has_budget);
         let span = self.traces.for_child(parent);
-        let child = span.instrument(self.factory.build(worker, request, key, Some(links))).await?;
+        let child = span
+            .instrument(self.factory.build(worker, request, key, Some(links)))
+            .await?;
         if let Some(((own, _), above)) = child.budget().zip(budget_root) {
             let above = self.context.store.task_without_input(above).await?;
-            above.budget().iter().try_for_each(|(above, _)| own.check_replaces(above))?;
+            above
+                .budget()
+                .iter()
+                .try_for_each(|(above, _)| own.check_replaces(above))?;
         }
         self.admission.admit(&child).await?;
         Ok(child)

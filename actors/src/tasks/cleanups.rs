@@ -37,7 +37,9 @@ impl Cleanups {
         let cleanup = request.read(worker, &task, &self.context.limits)?;
         attach_output(&self.context, worker.id, task.id, &cleanup.input).await?;
         let id = cleanup.id;
-        self.apply(worker, &task, attempt, CleanupChange::Defer(cleanup)).await.map(|()| id)
+        self.apply(worker, &task, attempt, CleanupChange::Defer(cleanup))
+            .await
+            .map(|()| id)
     }
 
     /// Withdraws a cleanup of a task that the worker holds, even if an earlier worker of the same owner deferred it.
@@ -48,12 +50,17 @@ impl Cleanups {
         request: WithdrawCleanupRequest,
     ) -> Result<(), Refusal> {
         let task = self.access.held_task(worker, task, "task_id").await?;
-        self.apply(worker, &task, request.attempt, request.read(worker)?).await
+        self.apply(worker, &task, request.attempt, request.read(worker)?)
+            .await
     }
 
     /// The task's cleanups, oldest first. The caller decides who may see them.
     pub async fn list(&self, task: &Task) -> StoreResult<Vec<CleanupView>> {
-        if task.has_cleanups() { self.context.store.cleanups(task.id).await } else { Ok(Vec::new()) }
+        if task.has_cleanups() {
+            self.context.store.cleanups(task.id).await
+        } else {
+            Ok(Vec::new())
+        }
     }
 
     /// The change is part of a renewal, so it is stored only while the claim is valid. The limits are checked before that,
@@ -66,11 +73,25 @@ impl Cleanups {
         change: CleanupChange,
     ) -> Result<(), Refusal> {
         self.context.upgrades.require(Feature::Cleanups).await?;
-        change.check(self.context.store.cleanup_totals(task.id, change.id()).await?)?;
+        change.check(
+            self.context
+                .store
+                .cleanup_totals(task.id, change.id())
+                .await?,
+        )?;
         let bytes = change.bytes();
-        let wait =
-            Box::new(Wait { cleanup: Some(Arc::new(change)), ..Wait::new(Act::Renew(Report::default())) });
-        let event = Event::Call(Worker { agent: worker.id, socket: None }, attempt, Act::Wait(wait));
+        let wait = Box::new(Wait {
+            cleanup: Some(Arc::new(change)),
+            ..Wait::new(Act::Renew(Report::default()))
+        });
+        let event = Event::Call(
+            Worker {
+                agent: worker.id,
+                socket: None,
+            },
+            attempt,
+            Act::Wait(wait),
+        );
         self.queues.calls.apply(task.id, event).await?;
         self.context.quotas.add(task.client_owner, bytes);
         Ok(())

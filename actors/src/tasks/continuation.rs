@@ -44,24 +44,47 @@ impl Continuation {
         if inheritance.is_some() {
             Box::pin(self.task_files.inherit_files(&task, old)).await?;
         }
-        let bytes = if inheritance.is_some() { self.context.store.step_bytes(old.id).await? } else { 0 };
+        let bytes = if inheritance.is_some() {
+            self.context.store.step_bytes(old.id).await?
+        } else {
+            0
+        };
 
-        let notes = if task.turn_of().is_some() { self.notes.steering(old.id).await? } else { Vec::new() };
+        let notes = if task.turn_of().is_some() {
+            self.notes.steering(old.id).await?
+        } else {
+            Vec::new()
+        };
         let steering = notes.iter().map(|note| note.id).collect();
-        Ok((Submission { task: Arc::new(task), inheritance: inheritance.map(Arc::new), steering }, bytes))
+        Ok((
+            Submission {
+                task: Arc::new(task),
+                inheritance: inheritance.map(Arc::new),
+                steering,
+            },
+            bytes,
+        ))
     }
 
     /// A long chain of retries forgets its oldest task. That must neither repeat the task's children nor lose its messages.
     async fn check_nothing_is_forgotten(&self, retry: &Task, old: &Task) -> Result<(), Refusal> {
         const MAX: usize = QueueRecord::PREDECESSORS_MAX;
 
-        let Some(oldest) = old.earlier_tasks().nth(MAX - 1) else { return Ok(()) };
+        let Some(oldest) = old.earlier_tasks().nth(MAX - 1) else {
+            return Ok(());
+        };
         let oldest = match self.context.store.task_without_input(oldest).await {
             Err(StoreError::NotFound) => return Ok(()),
             found => found?,
         };
         let is_continued = retry.predecessors().count() == MAX && old.predecessors().count() == MAX;
-        let advice = if self.notes.list(oldest.id).await?.iter().any(|note| is_steering(old, note)) {
+        let advice = if self
+            .notes
+            .list(oldest.id)
+            .await?
+            .iter()
+            .any(|note| is_steering(old, note))
+        {
             "submit it again with its steering messages"
         } else if is_continued && oldest.queue.is_some_and(|record| record.links.has_children) {
             "to retry it again, pass `from: 0`. All of its steps and children will then run \

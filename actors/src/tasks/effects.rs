@@ -64,12 +64,15 @@ impl EffectPublisher {
     fn send_to_provider(&self, task: &Task) {
         let publish = |context: &Context, task: &Task| {
             let payload = task_payload(task, Side::Provider);
-            context.pubsub.publish(&agent_topic(task.provider), event::TASK_CREATED, payload);
+            context
+                .pubsub
+                .publish(&agent_topic(task.provider), event::TASK_CREATED, payload);
         };
         if !task.needs_loading() && !damage::in_task(task) {
             return publish(&self.context, task);
         }
-        let (context, assignments, task) = (self.context.clone(), self.assignments.clone(), task.clone());
+        let (context, assignments, task) =
+            (self.context.clone(), self.assignments.clone(), task.clone());
         runtime::spawn(async move {
             match assignments.for_worker(&task, None).await {
                 Ok(whole) => publish(&context, &whole),
@@ -84,17 +87,30 @@ impl EffectPublisher {
 
     /// Tells a worker that has kept its claim.
     fn notify_answered(&self, job: &Job, answer: &Answer, by: AnsweredBy, answered_at: Timestamp) {
-        let Some((claim, task)) = job.work.held().zip(job.task()) else { return };
-        let part = Some(Json::of(&answer.part(by))).filter(|part| part.as_bytes().len() <= ANSWER_BYTES_MAX);
-        let payload =
-            Json::of(&Answered { task_id: job.id, question: &answer.question, answer: part, answered_at });
+        let Some((claim, task)) = job.work.held().zip(job.task()) else {
+            return;
+        };
+        let part = Some(Json::of(&answer.part(by)))
+            .filter(|part| part.as_bytes().len() <= ANSWER_BYTES_MAX);
+        let payload = Json::of(&Answered {
+            task_id: job.id,
+            question: &answer.question,
+            answer: part,
+            answered_at,
+        });
         let publish = move |context: &Context| {
-            context.pubsub.publish(&agent_topic(claim.agent), event::TASK_ANSWERED, payload);
+            context
+                .pubsub
+                .publish(&agent_topic(claim.agent), event::TASK_ANSWERED, payload);
         };
         if self.context.cluster.is_alone() {
             return publish(&self.context);
         }
-        let (context, streams, task) = (self.context.clone(), self.streams.clone(), task.without_input());
+        let (context, streams, task) = (
+            self.context.clone(),
+            self.streams.clone(),
+            task.without_input(),
+        );
         runtime::spawn(async move {
             // The stream's owner may be another node, and has to append the answer before the worker's next chunk.
             let _stored_anyway = streams.catch_up(&task).await;
@@ -106,12 +122,19 @@ impl EffectPublisher {
 impl BatchListener for EffectPublisher {
     fn conversations_changed(&self, changes: &ConversationChanges) {
         let pubsub = &self.context.pubsub;
-        changes.turns.iter().for_each(|change| notify_turn(pubsub, change));
+        changes
+            .turns
+            .iter()
+            .for_each(|change| notify_turn(pubsub, change));
         for conversation in changes.created.iter().chain(&changes.updated) {
             if conversation.patched_version == conversation.version {
                 notify_changed(pubsub, conversation.id, UPDATED);
             }
-            if changes.new_turns.iter().any(|turn| turn.conversation == conversation.id) {
+            if changes
+                .new_turns
+                .iter()
+                .any(|turn| turn.conversation == conversation.id)
+            {
                 notify_list_changed(pubsub, &conversation.owner);
             }
         }
@@ -137,7 +160,12 @@ impl BatchListener for EffectPublisher {
         let policy = job.work.policy;
         let notify_client = |event, payload: &dyn Fn() -> Json| {
             let payload = LazyCell::new(payload);
-            for topic in task.client_owner.map(hirer_topic).into_iter().chain([agent_topic(task.client)]) {
+            for topic in task
+                .client_owner
+                .map(hirer_topic)
+                .into_iter()
+                .chain([agent_topic(task.client)])
+            {
                 pubsub.publish_with(&topic, event, || Json::clone(&payload));
             }
         };
@@ -149,9 +177,9 @@ impl BatchListener for EffectPublisher {
         };
         match effect {
             Effect::Due | Effect::Woken | Effect::Admitted => resend_to_provider(),
-            Effect::Asked(..) => {
-                notify_client(event::TASK_INPUT_NEEDED, &|| task_payload(task, Side::Client))
-            }
+            Effect::Asked(..) => notify_client(event::TASK_INPUT_NEEDED, &|| {
+                task_payload(task, Side::Client)
+            }),
             Effect::Parked(_) => channel::reassigned(pubsub, task),
             Effect::Claimed(_) if policy.shows_claims() && task.trigger().is_none() => {
                 if !policy.is_named {
@@ -181,10 +209,17 @@ impl BatchListener for EffectPublisher {
             }
             Effect::Reported(report) => {
                 if report.input_needed == Some(true) {
-                    notify_client(event::TASK_INPUT_NEEDED, &|| task_payload(task, Side::Client));
+                    notify_client(event::TASK_INPUT_NEEDED, &|| {
+                        task_payload(task, Side::Client)
+                    });
                 }
                 if report.percent.is_some() || report.message.is_some() {
-                    channel::tell_client(pubsub, task.id, event::PROGRESS, Json::of(&task.progress));
+                    channel::tell_client(
+                        pubsub,
+                        task.id,
+                        event::PROGRESS,
+                        Json::of(&task.progress),
+                    );
                 }
             }
             Effect::OutputRestarted => {
@@ -195,11 +230,15 @@ impl BatchListener for EffectPublisher {
                     channel::restart(job.work.attempt),
                 );
             }
-            Effect::Answered { answer, by, descendant: None, at } => {
-                self.notify_answered(job, answer, *by, *at)
-            }
+            Effect::Answered {
+                answer,
+                by,
+                descendant: None,
+                at,
+            } => self.notify_answered(job, answer, *by, *at),
             Effect::Ended(_, by)
-                if task.hiring.is_some() || job.record().is_some_and(|record| record.handoff.is_some()) =>
+                if task.hiring.is_some()
+                    || job.record().is_some_and(|record| record.handoff.is_some()) =>
             {
                 let (announcer, task, by) = (self.announcer.clone(), task.clone(), *by);
                 runtime::spawn(async move { announcer.notify_ended_fully(&task, by).await });

@@ -34,14 +34,29 @@ pub struct EndUserShares {
 
 impl EndUserShares {
     /// Notes what an end user adds, or refuses it if it does not fit into their share.
-    pub(crate) async fn admit(&self, user: &EndUser, more: EndUserUsage) -> Result<Admitted, Refusal> {
-        let quota = self.context.quotas.of(user.agent.owner).map(|limit| limit.value);
+    pub(crate) async fn admit(
+        &self,
+        user: &EndUser,
+        more: EndUserUsage,
+    ) -> Result<Admitted, Refusal> {
+        let quota = self
+            .context
+            .quotas
+            .of(user.agent.owner)
+            .map(|limit| limit.value);
         let share = EndUserShare::new(&user.settings, quota, self.queues.quota.open_max);
-        let estimate = self.estimates.0.upsert(user.identity.credential(), |known| known.clone());
+        let estimate = self
+            .estimates
+            .0
+            .upsert(user.identity.credential(), |known| known.clone());
         let mut estimate = estimate.lock_owned().await;
         let now_ms = self.context.environment.monotonic_ms();
         if estimate.needs_count(&share, more, now_ms) {
-            let counted = self.context.store.end_user_usage(user.agent.id, user.identity.sub.clone()).await?;
+            let counted = self
+                .context
+                .store
+                .end_user_usage(user.agent.id, user.identity.sub.clone())
+                .await?;
             estimate.set_count(counted, now_ms, self.context.environment.monotonic_ms());
         }
         estimate.add(&share, more).map(|()| estimate)

@@ -35,7 +35,8 @@ impl Endings {
         by: Option<AgentId>,
         provider: Option<AgentId>,
     ) -> Result<Task, Refusal> {
-        self.close(task, ending, by, provider, Closing::default()).await
+        self.close(task, ending, by, provider, Closing::default())
+            .await
     }
 
     /// Like [`Self::finish`], with the worker's claim details. A queued task that fails may stay open for a retry.
@@ -54,13 +55,28 @@ impl Endings {
         if let Some(worker) = provider {
             attach_output(&self.context, worker, task, &ending.document).await?;
         }
-        if self.streams.parties(task).await?.is_some_and(|parties| parties.is_queued) {
-            return task_of(match provider.filter(|_| ending.status != TaskStatus::Cancelled) {
-                Some(worker) => {
-                    self.queues.calls.call(worker.into(), task, closing.attempt, closing.act(ending)?).await?
-                }
-                None => self.queues.calls.apply(task, WorkEvent::End(ending, by)).await?,
-            });
+        if self
+            .streams
+            .parties(task)
+            .await?
+            .is_some_and(|parties| parties.is_queued)
+        {
+            return task_of(
+                match provider.filter(|_| ending.status != TaskStatus::Cancelled) {
+                    Some(worker) => {
+                        self.queues
+                            .calls
+                            .call(worker.into(), task, closing.attempt, closing.act(ending)?)
+                            .await?
+                    }
+                    None => {
+                        self.queues
+                            .calls
+                            .apply(task, WorkEvent::End(ending, by))
+                            .await?
+                    }
+                },
+            );
         }
         let task = self.streams.finish(task, ending, by, provider).await?;
         if task.queue.is_some() {
@@ -78,20 +94,27 @@ impl Endings {
         match (&task.queue, task.status) {
             (Some(_), _) => task_of(self.queues.calls.apply(task.id, Event::Accept).await?),
             (None, TaskStatus::Completed) => Ok(task),
-            (None, status) => Err(Refusal::wrong_status(ErrorCode::TaskNotActive, status.as_str())),
+            (None, status) => Err(Refusal::wrong_status(
+                ErrorCode::TaskNotActive,
+                status.as_str(),
+            )),
         }
     }
 
     /// Handles the race in which a pool claimed a task just as its stream ended it.
     async fn ended_beside_queue(&self, task: TaskId) {
-        self.queues.calls.submit(task, Event::Tick, Reply::NOBODY).await;
+        self.queues
+            .calls
+            .submit(task, Event::Tick, Reply::NOBODY)
+            .await;
         self.queues.hints.may_have_changed([task]);
     }
 
     /// Cancels a damaged task, and returns the refusal for its worker.
     pub async fn end_damaged(&self, task: TaskId) -> Refusal {
         let ended = Box::pin(self.finish(task, damage::ending(), None, None)).await;
-        let cancelled = || Refusal::wrong_status(ErrorCode::TaskNotActive, TaskStatus::Cancelled.as_str());
+        let cancelled =
+            || Refusal::wrong_status(ErrorCode::TaskNotActive, TaskStatus::Cancelled.as_str());
         ended.err().unwrap_or_else(cancelled)
     }
 }

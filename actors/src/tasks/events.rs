@@ -13,7 +13,9 @@ use muster_protocol::limit;
 use muster_protocol::queues::batch::Batch;
 use muster_protocol::tasks::bulk::BulkRefusal;
 use muster_protocol::tasks::damage;
-use muster_protocol::tasks::events::event::{Callback, NewEvent, StoredEvent, check_name, check_sent_name};
+use muster_protocol::tasks::events::event::{
+    Callback, NewEvent, StoredEvent, check_name, check_sent_name,
+};
 use muster_protocol::tasks::events::inbox::{Arrival, Delivery};
 use muster_protocol::tasks::events::view::{EventReceipt, NotifyResult, TaskEvent};
 use muster_protocol::tasks::lifecycle::event::Event;
@@ -44,10 +46,15 @@ fn count(result: &mut NotifyResult, outcome: Outcome) {
     match outcome {
         Ok(_) => result.tasks += 1,
         // The task has ended or was deleted since it was listed.
-        Err((_, refusal)) if matches!(refusal.code, ErrorCode::TaskEnded | ErrorCode::NotFound) => {}
+        Err((_, refusal)) if matches!(refusal.code, ErrorCode::TaskEnded | ErrorCode::NotFound) => {
+        }
         Err((task_id, refusal)) => {
             let message = refusal.sentence().to_owned();
-            result.refused.push(BulkRefusal { task_id, code: refusal.code.reason(), message });
+            result.refused.push(BulkRefusal {
+                task_id,
+                code: refusal.code.reason(),
+                message,
+            });
         }
     }
 }
@@ -63,7 +70,10 @@ impl Events {
     /// Stores an event for a task, or for its retry. The caller has checked the sender's right to it.
     pub async fn send(&self, task: &Task, event: NewEvent) -> Result<EventReceipt, Refusal> {
         self.context.upgrades.require(Feature::StepRecords).await?;
-        self.context.quotas.admit_running(task.client_owner, ROW_BYTES + event.bytes()).await?;
+        self.context
+            .quotas
+            .admit_running(task.client_owner, ROW_BYTES + event.bytes())
+            .await?;
         self.send_without_quota(task.id, event).await
     }
 
@@ -74,7 +84,9 @@ impl Events {
         event: NewEvent,
     ) -> Result<EventReceipt, Refusal> {
         let outcome = self.deliver(vec![task], &Arc::new(event)).await?.pop();
-        outcome.ok_or(ErrorCode::Internal)?.map_err(|(_, refusal)| refusal)
+        outcome
+            .ok_or(ErrorCode::Internal)?
+            .map_err(|(_, refusal)| refusal)
     }
 
     /// Stores an event for the next of its recipients. Also returns the id after which a further request goes on.
@@ -88,12 +100,18 @@ impl Events {
         context.upgrades.require(Feature::StepRecords).await?;
         // A task and the retry that copies its events may both be listed.
         let key = event.key.unwrap_or_else(|| context.environment.random());
-        let event = Arc::new(NewEvent { key: Some(key), ..event });
+        let event = Arc::new(NewEvent {
+            key: Some(key),
+            ..event
+        });
         let bytes = ROW_BYTES + event.bytes();
         let limit = (BATCH_BYTES_MAX / bytes).clamp(1, BATCH_TASKS_MAX);
         let mut result = NotifyResult::default();
         for _ in 0..BATCHES_PER_REQUEST {
-            let listed = context.store.event_recipients(recipients.clone(), after, limit).await?;
+            let listed = context
+                .store
+                .event_recipients(recipients.clone(), after, limit)
+                .await?;
             let is_last = listed.len() < limit;
             let (mut tasks, mut outcomes) = (Vec::new(), Vec::new());
             for (task, owner) in listed {
@@ -104,7 +122,9 @@ impl Events {
                 }
             }
             outcomes.extend(self.deliver(tasks, &event).await?);
-            outcomes.into_iter().for_each(|outcome| count(&mut result, outcome));
+            outcomes
+                .into_iter()
+                .for_each(|outcome| count(&mut result, outcome));
             if is_last {
                 return Ok((result, None));
             }
@@ -113,7 +133,11 @@ impl Events {
     }
 
     /// Takes a request to the callback URL with this secret.
-    pub async fn call_back(&self, secret: String, callback: Callback) -> Result<EventReceipt, Refusal> {
+    pub async fn call_back(
+        &self,
+        secret: String,
+        callback: Callback,
+    ) -> Result<EventReceipt, Refusal> {
         let (task, name) = self.context.store.callback_target(secret).await?;
         let event = NewEvent::callback(name, callback, &self.context.limits)?;
         let task = self.context.store.task_without_input(task).await?;
@@ -135,7 +159,11 @@ impl Events {
         context.quotas.add(task.client_owner, ROW_BYTES);
         let new = Secret::generate_callback(context.environment.random());
         let limit = limit!(context.limits, callbacks_per_task_max);
-        context.store.callback_secret(id, name, new, limit.value).await.map_err(|error| error.at(limit))
+        context
+            .store
+            .callback_secret(id, name, new, limit.value)
+            .await
+            .map_err(|error| error.at(limit))
     }
 
     /// The first events that match.
@@ -145,21 +173,42 @@ impl Events {
         filter: EventFilter,
         inspector: Inspector,
     ) -> Result<Vec<TaskEvent>, Refusal> {
-        filter.name.iter().try_for_each(|name| check_name(name, "name"))?;
-        let events = self.context.store.task_events(task.id, task.status, filter).await?;
-        let is_worker =
-            matches!(inspector, Inspector::Agent(agent) if agent == task.provider && agent != NOBODY);
-        if is_worker && events.iter().filter_map(|event| event.headers.as_ref()).any(damage::is_lost) {
+        filter
+            .name
+            .iter()
+            .try_for_each(|name| check_name(name, "name"))?;
+        let events = self
+            .context
+            .store
+            .task_events(task.id, task.status, filter)
+            .await?;
+        let is_worker = matches!(inspector, Inspector::Agent(agent) if agent == task.provider && agent != NOBODY);
+        if is_worker
+            && events
+                .iter()
+                .filter_map(|event| event.headers.as_ref())
+                .any(damage::is_lost)
+        {
             return Err(self.endings.end_damaged(task.id).await);
         }
         let may_see = is_worker || self.may_see_callbacks(task, &events, inspector).await?;
-        Ok(events.into_iter().map(|event| TaskEvent::of(event, may_see)).collect())
+        Ok(events
+            .into_iter()
+            .map(|event| TaskEvent::of(event, may_see))
+            .collect())
     }
 
     pub async fn previews(&self, task: &Task, inspector: Inspector) -> StoreResult<Vec<TaskEvent>> {
-        let events = self.context.store.event_previews(task.id, task.status, PREVIEWS_MAX).await?;
+        let events = self
+            .context
+            .store
+            .event_previews(task.id, task.status, PREVIEWS_MAX)
+            .await?;
         let may_see = self.may_see_callbacks(task, &events, inspector).await?;
-        Ok(events.into_iter().map(|event| TaskEvent::preview(event, may_see)).collect())
+        Ok(events
+            .into_iter()
+            .map(|event| TaskEvent::preview(event, may_see))
+            .collect())
     }
 
     async fn may_see_callbacks(
@@ -173,17 +222,34 @@ impl Events {
     }
 
     /// One outcome for each task, in any order.
-    async fn deliver(&self, mut tasks: Vec<TaskId>, event: &Arc<NewEvent>) -> Result<Vec<Outcome>, Refusal> {
+    async fn deliver(
+        &self,
+        mut tasks: Vec<TaskId>,
+        event: &Arc<NewEvent>,
+    ) -> Result<Vec<Outcome>, Refusal> {
         let mut outcomes = Vec::new();
         for _ in 0..FORWARDS_MAX {
             if tasks.is_empty() {
                 break;
             }
-            let events = tasks.iter().map(|task| (*task, Event::Deliver(event.clone()))).collect();
-            let result = Box::pin(self.batches.apply(Batch { events, ..Batch::default() })).await?;
+            let events = tasks
+                .iter()
+                .map(|task| (*task, Event::Deliver(event.clone())))
+                .collect();
+            let result = Box::pin(self.batches.apply(Batch {
+                events,
+                ..Batch::default()
+            }))
+            .await?;
             let answers = std::mem::take(&mut tasks).into_iter().zip(result.answers);
             outcomes.extend(answers.filter_map(|(task, answer)| Some(Err((task, answer.err()?)))));
-            for Delivery { task, provider, arrival, .. } in result.deliveries {
+            for Delivery {
+                task,
+                provider,
+                arrival,
+                ..
+            } in result.deliveries
+            {
                 let (number, existed) = match arrival {
                     Arrival::New(number) => (number, false),
                     Arrival::Repeated(number) => (number, true),
@@ -195,11 +261,21 @@ impl Events {
                 // Also for a repeat, whose first try may have been stored by a node that died.
                 if provider != NOBODY {
                     let payload = Json::of(&json!({ "task_id": task, "name": event.name }));
-                    self.context.pubsub.publish(&agent_topic(provider), TASK_EVENT, payload);
+                    self.context
+                        .pubsub
+                        .publish(&agent_topic(provider), TASK_EVENT, payload);
                 }
-                outcomes.push(Ok(EventReceipt { task_id: task, number, existed }));
+                outcomes.push(Ok(EventReceipt {
+                    task_id: task,
+                    number,
+                    existed,
+                }));
             }
         }
-        if tasks.is_empty() { Ok(outcomes) } else { Err(ErrorCode::Overloaded.into()) }
+        if tasks.is_empty() {
+            Ok(outcomes)
+        } else {
+            Err(ErrorCode::Overloaded.into())
+        }
     }
 }

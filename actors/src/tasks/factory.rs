@@ -29,7 +29,10 @@ pub struct Created {
 impl Created {
     #[must_use]
     pub fn view(&self) -> TaskView<'_> {
-        TaskView { existed: self.existed, ..self.task.client_view() }
+        TaskView {
+            existed: self.existed,
+            ..self.task.client_view()
+        }
     }
 }
 
@@ -51,7 +54,9 @@ impl TaskFactory {
         links: Option<Links>,
     ) -> Result<Task, Refusal> {
         let agreement = request.agreement_id;
-        if let Some(field) = agreement.map(|_| "agreement_id").or(request.up_to.map(|_| "up_to"))
+        if let Some(field) = agreement
+            .map(|_| "agreement_id")
+            .or(request.up_to.map(|_| "up_to"))
             && links.as_ref().is_some_and(|links| links.parent().is_none())
         {
             let message = "cannot be used for a conversation turn. To use a negotiated price, submit a task \
@@ -59,7 +64,11 @@ impl TaskFactory {
             return Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         }
         let is_filled_in = agreement.is_some() || request.capability.is_empty();
-        let loaded = if is_filled_in { Box::pin(self.fill_in(client, &mut request)).await? } else { None };
+        let loaded = if is_filled_in {
+            Box::pin(self.fill_in(client, &mut request)).await?
+        } else {
+            None
+        };
         request.check(&self.context.limits)?;
         if request.limits_prices() {
             self.context.upgrades.require(Feature::PaidWork).await?;
@@ -68,29 +77,48 @@ impl TaskFactory {
             // An older node would not pass them on to children and retries.
             self.context.upgrades.require(Feature::StepRecords).await?;
         }
-        let is_own_child = request.parent_task_id.is_some() && request.provider_agent_id == Some(client.id);
+        let is_own_child =
+            request.parent_task_id.is_some() && request.provider_agent_id == Some(client.id);
         let provider = if is_own_child {
             Some(client.clone())
         } else if let Some(loaded) = loaded {
             Some(*loaded)
         } else {
-            Box::pin(self.admission.provider_if_named(client, request.provider_agent_id)).await?
+            Box::pin(
+                self.admission
+                    .provider_if_named(client, request.provider_agent_id),
+            )
+            .await?
         };
-        provider
-            .iter()
-            .try_for_each(|provider| self.admission.require_capabilities(provider, &request.capability))?;
-        let payment = self.admission.payment_to(provider.as_ref(), client, &request).await?;
-        let payment = Payment { request: key, ..payment };
+        provider.iter().try_for_each(|provider| {
+            self.admission
+                .require_capabilities(provider, &request.capability)
+        })?;
+        let payment = self
+            .admission
+            .payment_to(provider.as_ref(), client, &request)
+            .await?;
+        let payment = Payment {
+            request: key,
+            ..payment
+        };
         let now = self.context.environment.now();
         let mut terms = QueueRecord::requested(&request, client.owner, now)?;
-        let mut task = Task { payment, ..self.new_task(client, request, now) };
+        let mut task = Task {
+            payment,
+            ..self.new_task(client, request, now)
+        };
         if let Some(links) = links {
-            terms.get_or_insert_with(|| QueueRecord::named(task.provider, now, None)).links = links;
+            terms
+                .get_or_insert_with(|| QueueRecord::named(task.provider, now, None))
+                .links = links;
         }
         if let Some(terms) = terms {
             self.set_terms(&mut task, terms).await?;
         }
-        provider.iter().try_for_each(|provider| self.admission.require_price(provider, &task))?;
+        provider
+            .iter()
+            .try_for_each(|provider| self.admission.require_price(provider, &task))?;
         Ok(task)
     }
 
@@ -105,13 +133,22 @@ impl TaskFactory {
             Some(id) => Some(self.admission.agreement(client, id).await?),
             None => None,
         };
-        agreement.iter().try_for_each(|agreement| request.apply_agreement(agreement))?;
-        let Some(provider) = request.provider_agent_id.filter(|id| *id != client.id) else { return Ok(None) };
+        agreement
+            .iter()
+            .try_for_each(|agreement| request.apply_agreement(agreement))?;
+        let Some(provider) = request.provider_agent_id.filter(|id| *id != client.id) else {
+            return Ok(None);
+        };
         let provider = self.admission.provider(client, provider).await?;
-        if let ("", [only]) = (request.capability.as_str(), provider.capabilities.as_slice()) {
+        if let ("", [only]) = (
+            request.capability.as_str(),
+            provider.capabilities.as_slice(),
+        ) {
             request.capability.clone_from(only);
         }
-        agreement.iter().try_for_each(|agreement| request.check_discount(agreement, &provider.handlers))?;
+        agreement
+            .iter()
+            .try_for_each(|agreement| request.check_discount(agreement, &provider.handlers))?;
         Ok(Some(Box::new(provider)))
     }
 
@@ -119,11 +156,22 @@ impl TaskFactory {
     ///
     /// # Errors
     /// The price exceeds the client's maximum.
-    pub(crate) async fn paid_ahead(&self, client: &Agent, request: TaskRequest) -> Result<Task, Refusal> {
-        let payment = self.admission.held_payment(request.price, request.max_price).await?;
+    pub(crate) async fn paid_ahead(
+        &self,
+        client: &Agent,
+        request: TaskRequest,
+    ) -> Result<Task, Refusal> {
+        let payment = self
+            .admission
+            .held_payment(request.price, request.max_price)
+            .await?;
         request.provider_agent_id.ok_or(ErrorCode::Internal)?;
         // The recipient accepts or declines a handoff explicitly, so no pool may claim it yet.
-        Ok(Task { payment, queue: None, ..self.new_task(client, request, self.context.environment.now()) })
+        Ok(Task {
+            payment,
+            queue: None,
+            ..self.new_task(client, request, self.context.environment.now())
+        })
     }
 
     pub(crate) fn new_id(&self, now: Timestamp) -> TaskId {
@@ -133,12 +181,21 @@ impl TaskFactory {
     pub(crate) fn new_task(&self, client: &Agent, request: TaskRequest, now: Timestamp) -> Task {
         let mut task = request.into_task(self.new_id(now), client.id, client.owner, now);
         self.traces.begin(&mut task);
-        Task { queue: self.usual_terms(task.provider, now), ..task }
+        Task {
+            queue: self.usual_terms(task.provider, now),
+            ..task
+        }
     }
 
     /// Default terms for a task with a named provider and no deadline; `None` without a default deadline.
-    pub(crate) fn usual_terms(&self, provider: AgentId, now: Timestamp) -> Option<Box<QueueRecord>> {
-        let ms = i64::try_from(self.settings.deadline_default_ms).unwrap_or(i64::MAX).min(DEADLINE_MS_MAX);
+    pub(crate) fn usual_terms(
+        &self,
+        provider: AgentId,
+        now: Timestamp,
+    ) -> Option<Box<QueueRecord>> {
+        let ms = i64::try_from(self.settings.deadline_default_ms)
+            .unwrap_or(i64::MAX)
+            .min(DEADLINE_MS_MAX);
         (ms > 0).then(|| QueueRecord::named(provider, now, Some(now.plus_ms(ms))))
     }
 

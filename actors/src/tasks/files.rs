@@ -49,20 +49,35 @@ impl<'a> Uploader<'a> {
     #[must_use]
     pub fn new(sender: Sender<'a>, external_client: Option<String>) -> Self {
         let agent = sender.agent();
-        let owner = ConversationOwner { client: agent.id, external_client };
-        Self { owner, quota_owner: agent.owner, end_user: sender.end_user(), is_for_task: false }
+        let owner = ConversationOwner {
+            client: agent.id,
+            external_client,
+        };
+        Self {
+            owner,
+            quota_owner: agent.owner,
+            end_user: sender.end_user(),
+            is_for_task: false,
+        }
     }
 
     /// A backend that names a user has only that user's rights, since it passes on what their page has sent.
     fn party(&self) -> FileParty {
-        let ConversationOwner { client, external_client } = self.owner.clone();
-        external_client.map_or(FileParty::Agent(client), |name| FileParty::EndUser(client, name))
+        let ConversationOwner {
+            client,
+            external_client,
+        } = self.owner.clone();
+        external_client.map_or(FileParty::Agent(client), |name| {
+            FileParty::EndUser(client, name)
+        })
     }
 }
 
 fn party_of(requester: Requester<'_>) -> Result<FileParty, Refusal> {
     match requester {
-        Requester::EndUser(user) => Ok(FileParty::EndUser(user.agent.id, user.identity.sub.clone())),
+        Requester::EndUser(user) => {
+            Ok(FileParty::EndUser(user.agent.id, user.identity.sub.clone()))
+        }
         Requester::Forwarded(principal, user) => {
             Ok(FileParty::EndUser(principal.acting_agent()?, user.into()))
         }
@@ -81,16 +96,30 @@ pub struct TaskFiles {
 }
 
 impl TaskFiles {
-    async fn admit_file(&self, uploader: &Uploader<'_>, bytes: u64) -> Result<Option<Admitted>, Refusal> {
+    async fn admit_file(
+        &self,
+        uploader: &Uploader<'_>,
+        bytes: u64,
+    ) -> Result<Option<Admitted>, Refusal> {
         let admitted = match uploader.end_user {
-            Some(user) => {
-                Some(self.end_user_shares.admit(user, EndUserUsage { bytes, open_turns: 0 }).await?)
-            }
+            Some(user) => Some(
+                self.end_user_shares
+                    .admit(
+                        user,
+                        EndUserUsage {
+                            bytes,
+                            open_turns: 0,
+                        },
+                    )
+                    .await?,
+            ),
             None => None,
         };
         let quotas = &self.context.quotas;
         if uploader.is_for_task {
-            quotas.admit_running(uploader.quota_owner, bytes as usize).await?;
+            quotas
+                .admit_running(uploader.quota_owner, bytes as usize)
+                .await?;
         } else {
             quotas.admit(uploader.quota_owner, bytes as usize).await?;
         }
@@ -99,7 +128,11 @@ impl TaskFiles {
 
     fn check_file_size(&self, size: u64) -> Result<(), Refusal> {
         let limit = limit!(self.context.limits, file_bytes_max);
-        if size > limit.value { Err(limit.refusal(ErrorCode::PayloadTooLarge)) } else { Ok(()) }
+        if size > limit.value {
+            Err(limit.refusal(ErrorCode::PayloadTooLarge))
+        } else {
+            Ok(())
+        }
     }
 
     /// Stores a file. One whose declared size does not fit is refused before its body is read.
@@ -113,7 +146,9 @@ impl TaskFiles {
         let declared = new.size.unwrap_or(0);
         self.check_file_size(declared)?;
         self.context.upgrades.require(Feature::Files).await?;
-        let admitted = self.admit_file(uploader, RECORD_BYTES as u64 + declared).await?;
+        let admitted = self
+            .admit_file(uploader, RECORD_BYTES as u64 + declared)
+            .await?;
         let mut upload = self.files.begin(&uploader.owner, new).await?;
         drop(admitted);
         let stored = Box::pin(self.receive(uploader, &mut upload, declared, body)).await;
@@ -153,12 +188,27 @@ impl TaskFiles {
     ) -> Result<StoredFile, Refusal> {
         let task = self.access.held_task(worker, task, "task_id").await?;
         let root = self.access.root_of(task.clone()).await?;
-        let owner = ConversationOwner { client: root.client, external_client: root.external_client };
-        let uploader = Uploader { owner, quota_owner: root.client_owner, end_user: None, is_for_task: true };
+        let owner = ConversationOwner {
+            client: root.client,
+            external_client: root.external_client,
+        };
+        let uploader = Uploader {
+            owner,
+            quota_owner: root.client_owner,
+            end_user: None,
+            is_for_task: true,
+        };
         let file = Box::pin(self.upload(&uploader, new, body)).await?;
         // The task may have ended meanwhile, and lost its content.
         self.access.held_task(worker, task.id, "task_id").await?;
-        attach(&self.context, task.id, vec![file.id], uploader.party().into()).await.map(|()| file)
+        attach(
+            &self.context,
+            task.id,
+            vec![file.id],
+            uploader.party().into(),
+        )
+        .await
+        .map(|()| file)
     }
 
     /// Stores the content of a `data:` URL, unless its owner has it already. Without a name, any name will do.
@@ -168,14 +218,32 @@ impl TaskFiles {
         name: Option<String>,
         DataUrl { header, content }: DataUrl,
     ) -> Result<Reference, Refusal> {
-        let sameness = if name.is_some() { Sameness::ContentNameAndType } else { Sameness::Content };
-        let media_type = type_in(&header).unwrap_or_default().to_owned();
-        let new = NewFile { name: name.unwrap_or_default(), media_type, size: Some(content.len() as u64) };
-        let file = match self.files.reuse(&uploader.owner, &new, &content, sameness).await? {
-            Some(file) => file,
-            None => Box::pin(self.upload(uploader, &new, stream::iter([Ok(content.into())]).boxed())).await?,
+        let sameness = if name.is_some() {
+            Sameness::ContentNameAndType
+        } else {
+            Sameness::Content
         };
-        Ok(Reference { file: file.id, inline: Some(header) })
+        let media_type = type_in(&header).unwrap_or_default().to_owned();
+        let new = NewFile {
+            name: name.unwrap_or_default(),
+            media_type,
+            size: Some(content.len() as u64),
+        };
+        let file = match self
+            .files
+            .reuse(&uploader.owner, &new, &content, sameness)
+            .await?
+        {
+            Some(file) => file,
+            None => {
+                Box::pin(self.upload(uploader, &new, stream::iter([Ok(content.into())]).boxed()))
+                    .await?
+            }
+        };
+        Ok(Reference {
+            file: file.id,
+            inline: Some(header),
+        })
     }
 
     /// Replaces the inline files of a turn with references, and likewise the signed addresses that a page sends back.
@@ -208,12 +276,24 @@ impl TaskFiles {
             if !fits || !self.context.upgrades.allows(Feature::Files).await? {
                 return Ok(None);
             }
-            return self.store_inline(uploader, part.string("name"), inline).await.map(Some);
+            return self
+                .store_inline(uploader, part.string("name"), inline)
+                .await
+                .map(Some);
         }
-        let Some(id) = self.files.signer.file_of(&url) else { return Ok(None) };
-        let file = self.context.store.file(id, Some(uploader.party().into())).await?;
+        let Some(id) = self.files.signer.file_of(&url) else {
+            return Ok(None);
+        };
+        let file = self
+            .context
+            .store
+            .file(id, Some(uploader.party().into()))
+            .await?;
         // A released worker has got this file inline in the turn that the page repeats.
-        Ok(file.map(|file| Reference { file: id, inline: header_for(&file.media_type) }))
+        Ok(file.map(|file| Reference {
+            file: id,
+            inline: header_for(&file.media_type),
+        }))
     }
 
     /// Refuses a document that refers to a file which an agent's end user may not read.
@@ -222,7 +302,9 @@ impl TaskFiles {
         owner: &ConversationOwner,
         document: &Json,
     ) -> Result<(), Refusal> {
-        let Some(name) = &owner.external_client else { return Ok(()) };
+        let Some(name) = &owner.external_client else {
+            return Ok(());
+        };
         let files = files_in(document);
         let limit = limit!(self.context.limits, files_per_task_max);
         if files.len() > limit.value {
@@ -230,7 +312,11 @@ impl TaskFiles {
         }
         for id in files {
             let reader = FileParty::EndUser(owner.client, name.clone()).into();
-            self.context.store.file(id, Some(reader)).await?.ok_or_else(|| unreadable(id))?;
+            self.context
+                .store
+                .file(id, Some(reader))
+                .await?
+                .ok_or_else(|| unreadable(id))?;
         }
         Ok(())
     }
@@ -244,7 +330,10 @@ impl TaskFiles {
         let attaching = async {
             let client = FileParty::Agent(task.client);
             let reader = match task.parent() {
-                Some(parent) => reader_for(client, &self.context.store.task_without_input(parent).await?),
+                Some(parent) => reader_for(
+                    client,
+                    &self.context.store.task_without_input(parent).await?,
+                ),
                 None => client.into(),
             };
             attach(&self.context, task.id, files, reader).await
@@ -254,11 +343,22 @@ impl TaskFiles {
 
     /// Lets a retry hold the files to which the steps that it takes over may refer.
     pub(crate) async fn inherit_files(&self, retry: &Task, old: &Task) -> Result<(), Refusal> {
-        let files: Vec<FileId> = self.of_task(old.id).await?.iter().map(|file| file.id).collect();
+        let files: Vec<FileId> = self
+            .of_task(old.id)
+            .await?
+            .iter()
+            .map(|file| file.id)
+            .collect();
         if files.is_empty() {
             return Ok(());
         }
-        attach(&self.context, retry.id, files, reader_for(FileParty::Agent(retry.client), old)).await
+        attach(
+            &self.context,
+            retry.id,
+            files,
+            reader_for(FileParty::Agent(retry.client), old),
+        )
+        .await
     }
 
     /// A file that the caller may read, by itself or as the worker of `task`. Otherwise `not_found`.
@@ -270,9 +370,17 @@ impl TaskFiles {
     ) -> Result<StoredFile, Refusal> {
         let mut reader = FileReader::from(party_of(requester)?);
         if let Some(task) = task {
-            reader = reader_for(reader.party, &self.access.with_history_for(requester, task).await?);
+            reader = reader_for(
+                reader.party,
+                &self.access.with_history_for(requester, task).await?,
+            );
         }
-        Ok(self.context.store.file(id, Some(reader)).await?.ok_or(ErrorCode::NotFound)?)
+        Ok(self
+            .context
+            .store
+            .file(id, Some(reader))
+            .await?
+            .ok_or(ErrorCode::NotFound)?)
     }
 
     pub async fn of_task(&self, task: TaskId) -> StoreResult<Vec<StoredFile>> {
@@ -284,15 +392,23 @@ impl TaskFiles {
         let file = self.readable(requester, id, None).await?;
         let is_owner = match party_of(requester)? {
             FileParty::Agent(agent) => agent == file.client,
-            FileParty::User(user) => self.context.store.agent(file.client).await?.owner == Some(user),
-            FileParty::EndUser(agent, name) => agent == file.client && Some(name) == file.external_client,
+            FileParty::User(user) => {
+                self.context.store.agent(file.client).await?.owner == Some(user)
+            }
+            FileParty::EndUser(agent, name) => {
+                agent == file.client && Some(name) == file.external_client
+            }
         };
         if !is_owner {
             return Err(ErrorCode::Forbidden.into());
         }
-        if self.files.erase(FileSelection::Unattached(id), vec![file.client]).await? == 0 {
-            let message =
-                "this file is attached to a task. To delete the file, delete that task or its conversation";
+        if self
+            .files
+            .erase(FileSelection::Unattached(id), vec![file.client])
+            .await?
+            == 0
+        {
+            let message = "this file is attached to a task. To delete the file, delete that task or its conversation";
             return Err(Refusal::saying(ErrorCode::ErasureBlocked, message));
         }
         Ok(self.context.journals.clear().await?)

@@ -84,11 +84,19 @@ impl Handoffs {
             && !self.is_duplicate(sent).await?
         {
             Box::pin(self.children.adopt(&sender, parent, &mut task)).await?;
-            task.queue.iter_mut().for_each(|record| record.handoff = Some(HandoffStage::Offered));
+            task.queue
+                .iter_mut()
+                .for_each(|record| record.handoff = Some(HandoffStage::Offered));
         }
         self.admission.require_price(&recipient, &task)?;
         self.task_files.attach_input(&task).await?;
-        let mut handoff = request.handoff(message.id, task.id, sender.id, recipient.id, message.inserted_at);
+        let mut handoff = request.handoff(
+            message.id,
+            task.id,
+            sender.id,
+            recipient.id,
+            message.inserted_at,
+        );
         if recipient.handlers.terms(&task.capability).handoffs {
             handoff.accept_for_handler(&mut task, limits);
         }
@@ -96,12 +104,19 @@ impl Handoffs {
     }
 
     /// Loads a task that the agent is a party to. Any other task is reported as not found.
-    async fn task_of(&self, agent: AgentId, field: &'static str, id: TaskId) -> Result<Task, Refusal> {
+    async fn task_of(
+        &self,
+        agent: AgentId,
+        field: &'static str,
+        id: TaskId,
+    ) -> Result<Task, Refusal> {
         match self.context.store.task(id).await {
             Ok(task) if [task.client, task.provider].contains(&agent) => Ok(task),
-            Ok(_) | Err(StoreError::NotFound) => {
-                Err(Refusal::field(ErrorCode::NotFound, field, "the task does not exist, or it is not yours"))
-            }
+            Ok(_) | Err(StoreError::NotFound) => Err(Refusal::field(
+                ErrorCode::NotFound,
+                field,
+                "the task does not exist, or it is not yours",
+            )),
             Err(error) => Err(error.into()),
         }
     }
@@ -118,22 +133,38 @@ impl Handoffs {
             return Ok(store.create_handoff(new, task, handoff).await?);
         }
         let origin = ChildOrigin::Handoff(Box::new((new.clone(), handoff)));
-        let Err(refusal) = self.children.submit_adopted(task, origin).await else { return Ok(Accepted::New) };
+        let Err(refusal) = self.children.submit_adopted(task, origin).await else {
+            return Ok(Accepted::New);
+        };
         if !self.is_duplicate(&new).await? {
             return Err(refusal);
         }
-        Ok(store.accept_messages(vec![new]).await?.pop().ok_or(ErrorCode::Internal)?)
+        Ok(store
+            .accept_messages(vec![new])
+            .await?
+            .pop()
+            .ok_or(ErrorCode::Internal)?)
     }
 
     async fn is_duplicate(&self, new: &NewMessage) -> Result<bool, StoreError> {
-        let Some((key, _)) = &new.once else { return Ok(false) };
-        self.context.store.is_known(new.message.from, key.clone(), new.message.inserted_at).await
+        let Some((key, _)) = &new.once else {
+            return Ok(false);
+        };
+        self.context
+            .store
+            .is_known(new.message.from, key.clone(), new.message.inserted_at)
+            .await
     }
 
     /// Announces the task created by a handoff message. A child was announced by its batch.
     pub(crate) fn created(&self, task: &Task, handoff: &Handoff) {
         if handoff.accepted_at.is_some() {
-            publish_verdict(&self.context.pubsub, handoff.from, handoff.message, &Verdict::Acknowledged);
+            publish_verdict(
+                &self.context.pubsub,
+                handoff.from,
+                handoff.message,
+                &Verdict::Acknowledged,
+            );
             publish_handoff(&self.context.pubsub, handoff, task);
         }
         if task.parent().is_none() {
@@ -155,10 +186,20 @@ impl Handoffs {
     ///
     /// # Errors
     /// `handoff_not_active`: it already answered differently, or the task has ended.
-    pub async fn answer(&self, id: MessageId, answer: Answer, by: Option<AgentId>) -> Result<bool, Refusal> {
+    pub async fn answer(
+        &self,
+        id: MessageId,
+        answer: Answer,
+        by: Option<AgentId>,
+    ) -> Result<bool, Refusal> {
         let now = self.context.environment.now();
         let (_, task) = self.of(id).await?;
-        let changed = match self.context.store.answer_handoff(id, answer.clone(), now).await {
+        let changed = match self
+            .context
+            .store
+            .answer_handoff(id, answer.clone(), now)
+            .await
+        {
             Ok(changed) => changed,
             Err(StoreError::Conflict) => {
                 // The conflicting change is committed by now.
@@ -174,7 +215,10 @@ impl Handoffs {
                 self.queues.hints.provider_named(handoff.to);
             }
             (Answer::Accept, None) => {}
-            (Answer::Decline(_), _) => self.cancel(&self.context.store.handoff(id).await?, by).await?,
+            (Answer::Decline(_), _) => {
+                self.cancel(&self.context.store.handoff(id).await?, by)
+                    .await?
+            }
         }
         Ok(changed.is_some())
     }
@@ -184,10 +228,18 @@ impl Handoffs {
         // A queue would cancel the task whoever its provider is by now.
         let task = if_found(self.context.store.task_without_input(handoff.task).await)?;
         if task.is_some_and(|task| task.provider != handoff.to) {
-            return Ok(self.context.store.handoff_cancelled(handoff.message).await?);
+            return Ok(self
+                .context
+                .store
+                .handoff_cancelled(handoff.message)
+                .await?);
         }
         let ending = Ending::cancelled(handoff.reason.as_deref());
-        match self.endings.finish(handoff.task, ending, by, Some(handoff.to)).await {
+        match self
+            .endings
+            .finish(handoff.task, ending, by, Some(handoff.to))
+            .await
+        {
             Ok(_) => {}
             // The task has already ended, possibly by an earlier call, or was reassigned.
             Err(refusal)
@@ -197,7 +249,11 @@ impl Handoffs {
                 ) => {}
             Err(refusal) => return Err(refusal),
         }
-        self.context.store.handoff_cancelled(handoff.message).await.map_err(Refusal::from)
+        self.context
+            .store
+            .handoff_cancelled(handoff.message)
+            .await
+            .map_err(Refusal::from)
     }
 
     /// Ends the task of an accepted handoff.
@@ -212,7 +268,11 @@ impl Handoffs {
     ) -> Result<(Handoff, Task), Refusal> {
         let (handoff, task) = self.of(id).await?;
         handoff.must_be(HandoffState::Accepted, &task)?;
-        match self.endings.finish(handoff.task, ending, by, Some(handoff.to)).await {
+        match self
+            .endings
+            .finish(handoff.task, ending, by, Some(handoff.to))
+            .await
+        {
             Ok(task) => Ok((handoff, task)),
             Err(refusal) if refusal.code == ErrorCode::TaskNotActive => {
                 let (handoff, task) = self.of(id).await?;
@@ -225,7 +285,11 @@ impl Handoffs {
 
     /// Cancels the tasks of declined handoffs whose node crashed before doing so.
     pub async fn sweep(&self) -> Result<(), Refusal> {
-        let declined = self.context.store.handoffs_to_cancel(CANCELLED_AT_ONCE).await?;
+        let declined = self
+            .context
+            .store
+            .handoffs_to_cancel(CANCELLED_AT_ONCE)
+            .await?;
         for id in declined {
             let (handoff, _) = self.of(id).await?;
             self.cancel(&handoff, Some(handoff.to)).await?;

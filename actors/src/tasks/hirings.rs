@@ -47,7 +47,11 @@ impl Hirings {
         request: HireRequest,
         key: Option<RequestHash>,
     ) -> Result<(Hiring, Task), Refusal> {
-        if let Some(field) = request.agreement_id.map(|_| "agreement_id").or(request.up_to.map(|_| "up_to")) {
+        if let Some(field) = request
+            .agreement_id
+            .map(|_| "agreement_id")
+            .or(request.up_to.map(|_| "up_to"))
+        {
             let message = "cannot be used when you hire an agent. To use this field, create a task with POST /api/v1/tasks";
             return Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         }
@@ -55,20 +59,32 @@ impl Hirings {
         let queue = request.queue || parent.is_some();
         let capability = agent.capabilities.first().map_or("task", String::as_str);
         let (offered, request) = (request.price, request.task(agent.id, capability));
-        let price =
-            offered.or(agent.handlers.terms(&request.capability).price).or(Some(agent.default_price()));
+        let price = offered
+            .or(agent.handlers.terms(&request.capability).price)
+            .or(Some(agent.default_price()));
         let request = TaskRequest { price, ..request };
         request.check(&self.context.limits)?;
         let agent = self.admission.provider(client, agent.id).await?;
         if !agent.capabilities.is_empty() {
-            self.admission.require_capabilities(&agent, &request.capability)?;
+            self.admission
+                .require_capabilities(&agent, &request.capability)?;
         }
         self.await_return(&agent, queue).await;
         let now = self.context.environment.now();
         let id = HiringId::new(now, self.context.environment.id_entropy());
-        let payment = self.admission.payment_to(Some(&agent), client, &request).await?;
-        let payment = Payment { request: key, ..payment };
-        let mut task = Task { hiring: Some(id), payment, ..self.factory.new_task(client, request, now) };
+        let payment = self
+            .admission
+            .payment_to(Some(&agent), client, &request)
+            .await?;
+        let payment = Payment {
+            request: key,
+            ..payment
+        };
+        let mut task = Task {
+            hiring: Some(id),
+            payment,
+            ..self.factory.new_task(client, request, now)
+        };
         if let Some(parent) = parent {
             Box::pin(self.children.adopt(client, parent, &mut task)).await?;
         }
@@ -87,9 +103,17 @@ impl Hirings {
             updated_at: task.created_at,
         };
         let earlier = if parent.is_some() {
-            Box::pin(self.children.submit_adopted(task.clone(), ChildOrigin::Hiring(hiring.clone()))).await?
+            Box::pin(
+                self.children
+                    .submit_adopted(task.clone(), ChildOrigin::Hiring(hiring.clone())),
+            )
+            .await?
         } else {
-            let stored = self.context.store.create_task(task.clone(), Some(hiring.clone())).await;
+            let stored = self
+                .context
+                .store
+                .create_task(task.clone(), Some(hiring.clone()))
+                .await;
             self.submitter.created_earlier(&task, stored).await?
         };
         if let Some(made) = earlier {
@@ -113,21 +137,31 @@ impl Hirings {
         hiring.status.check_retry()?;
         let old = self.context.store.task(hiring.task).await?;
         if old.parent().is_some() {
-            let message =
-                "this endpoint cannot retry a child task. Use POST /api/v1/tasks/<id>/retry instead";
+            let message = "this endpoint cannot retry a child task. Use POST /api/v1/tasks/<id>/retry instead";
             return Err(Refusal::saying(ErrorCode::HiringNotActive, message));
         }
         let agent = self.admission.provider(client, hiring.agent).await?;
         self.await_return(&agent, queue).await;
-        let payment = self.admission.payment_to(Some(&agent), client, &old.payment_request()).await?;
+        let payment = self
+            .admission
+            .payment_to(Some(&agent), client, &old.payment_request())
+            .await?;
         let now = self.context.environment.now();
         let terms = self.factory.usual_terms(old.provider, now);
-        let mut task = Task { payment, queue: terms, ..old.retry(self.factory.new_id(now), now) };
+        let mut task = Task {
+            payment,
+            queue: terms,
+            ..old.retry(self.factory.new_id(now), now)
+        };
         self.admission.require_price(&agent, &task)?;
         self.admission.admit(&task).await?;
         self.fail_if_absent(&mut task, queue);
-        let hiring =
-            self.context.store.retry_hiring(hiring.id, task.clone()).await.map_err(|error| match error {
+        let hiring = self
+            .context
+            .store
+            .retry_hiring(hiring.id, task.clone())
+            .await
+            .map_err(|error| match error {
                 StoreError::Conflict => Refusal::from(ErrorCode::HiringNotActive),
                 other => other.into(),
             })?;
@@ -138,7 +172,11 @@ impl Hirings {
     /// Waits for an agent that has just lost its connection: its node was restarted, or its network changed.
     async fn await_return(&self, agent: &Agent, queue: bool) {
         let is_missing = || !queue && !self.online.contains(agent.id);
-        while is_missing() && self.online.may_return(agent, self.context.limits.agent_return_ms) {
+        while is_missing()
+            && self
+                .online
+                .may_return(agent, self.context.limits.agent_return_ms)
+        {
             tokio::time::sleep(LOOK_AGAIN).await;
         }
     }
@@ -146,7 +184,9 @@ impl Hirings {
     fn fail_if_absent(&self, task: &mut Task, queue: bool) {
         if !queue && !self.online.contains(task.provider) {
             task.status = TaskStatus::Failed;
-            task.error = Some(Json::of(&json!({ "type": FailureReason::AgentUnresponsive.as_str() })));
+            task.error = Some(Json::of(
+                &json!({ "type": FailureReason::AgentUnresponsive.as_str() }),
+            ));
             task.ended_at = Some(task.created_at);
             task.payment = task.payment.given_back();
         }
@@ -161,6 +201,9 @@ impl Hirings {
     }
 
     pub async fn notes(&self, hiring: HiringId) -> StoreResult<Vec<Note>> {
-        self.context.store.notes_of_hiring(hiring, self.context.limits.notes_per_task_max).await
+        self.context
+            .store
+            .notes_of_hiring(hiring, self.context.limits.notes_per_task_max)
+            .await
     }
 }

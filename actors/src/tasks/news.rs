@@ -85,8 +85,11 @@ impl News {
         for reader in news::readers(task) {
             for (event, about) in news::events(reader, task, change, ended_by) {
                 if matches!(about, About::Task) || hiring.is_some() {
-                    let payload = || payload(reader, about, task, hiring).unwrap_or_else(Json::null);
-                    self.context.pubsub.publish_with(&topic_of(reader), event, payload);
+                    let payload =
+                        || payload(reader, about, task, hiring).unwrap_or_else(Json::null);
+                    self.context
+                        .pubsub
+                        .publish_with(&topic_of(reader), event, payload);
                 }
             }
         }
@@ -114,19 +117,37 @@ impl News {
         let oldest = read_at.plus_ms(-kept_ms);
         // Read the in-memory cursor both before and after the query: a reader that reconnects right after its first
         // join has no stored cursor yet, and the in-memory one is dropped once stored.
-        let here = || self.marks.lock().get(&reader).map(|mark| mark.heard.clone());
+        let here = || {
+            self.marks
+                .lock()
+                .get(&reader)
+                .map(|mark| mark.heard.clone())
+        };
         let before = here();
         let until = before.as_ref().map_or(until, NoticeCursor::all_until);
-        let (stored, mut news) = self.context.store.task_news(reader, until, oldest, MISSED_MAX).await?;
+        let (stored, mut news) = self
+            .context
+            .store
+            .task_news(reader, until, oldest, MISSED_MAX)
+            .await?;
         let is_kept = stored.is_some();
-        let known = stored.into_iter().chain(before).chain(here()).reduce(NoticeCursor::and);
+        let known = stored
+            .into_iter()
+            .chain(before)
+            .chain(here())
+            .reduce(NoticeCursor::and);
         let heard = known.unwrap_or_else(|| {
             // Start a cursor, so that notifications missed from now on can be replayed.
             NoticeCursor::until(if news.is_empty() { read_at } else { until })
         });
         news.retain(|news| news.is_new_to(&heard));
         news.sort_by_key(|news| news.at);
-        Ok(Missed { heard, is_kept, news, read_at })
+        Ok(Missed {
+            heard,
+            is_kept,
+            news,
+            read_at,
+        })
     }
 
     /// Registers a join with the reader's cursor. `is_kept`: whether the store already has a cursor.
@@ -134,7 +155,11 @@ impl News {
         let mut marks = self.marks.lock();
         match marks.entry(reader) {
             Entry::Vacant(vacant) => {
-                vacant.insert(Mark { heard, joins: 1, is_new: !is_kept });
+                vacant.insert(Mark {
+                    heard,
+                    joins: 1,
+                    is_new: !is_kept,
+                });
             }
             Entry::Occupied(mut mark) => {
                 let mark = mark.get_mut();
@@ -171,17 +196,28 @@ impl News {
     pub async fn flush(&self) -> StoreResult<()> {
         let changed: Vec<Owner> = {
             let marks = self.marks.lock();
-            marks.iter().filter(|(_, mark)| mark.is_new).map(|(reader, _)| *reader).collect()
+            marks
+                .iter()
+                .filter(|(_, mark)| mark.is_new)
+                .map(|(reader, _)| *reader)
+                .collect()
         };
         for some in changed.chunks(MARKS_AT_ONCE) {
             let new: Vec<(Owner, NoticeCursor)> = {
                 let marks = self.marks.lock();
-                some.iter().filter_map(|reader| Some((*reader, marks.get(reader)?.heard.clone()))).collect()
+                some.iter()
+                    .filter_map(|reader| Some((*reader, marks.get(reader)?.heard.clone())))
+                    .collect()
             };
-            self.context.store.note_news_heard(&self.node, new.clone()).await?;
+            self.context
+                .store
+                .note_news_heard(&self.node, new.clone())
+                .await?;
             let mut marks = self.marks.lock();
             for (reader, stored) in new {
-                let Some(mark) = marks.get_mut(&reader) else { continue };
+                let Some(mark) = marks.get_mut(&reader) else {
+                    continue;
+                };
                 // The cursor may have advanced during the write.
                 mark.is_new = mark.heard != stored;
                 if mark.joins == 0 && !mark.is_new {
@@ -201,7 +237,18 @@ fn payload(reader: Owner, about: About, task: &Task, hiring: Option<&Hiring>) ->
     }
     let is_client = !matches!(reader, Owner::Agent(agent) if agent != task.client);
     match about {
-        About::Task => Some(task_payload(task, if is_client { Side::Client } else { Side::Provider })),
-        About::Hiring => hiring.map(|hiring| Json::of(&Payload { hiring: hiring.view() })),
+        About::Task => Some(task_payload(
+            task,
+            if is_client {
+                Side::Client
+            } else {
+                Side::Provider
+            },
+        )),
+        About::Hiring => hiring.map(|hiring| {
+            Json::of(&Payload {
+                hiring: hiring.view(),
+            })
+        }),
     }
 }

@@ -53,12 +53,20 @@ impl Notes {
             .add_note(task.id, note.clone(), limit.value)
             .await
             .map_err(|error| error.at(limit))?;
-        if agent != Some(task.provider) && task.queue.as_ref().is_some_and(|record| record.input_needed) {
+        if agent != Some(task.provider)
+            && task
+                .queue
+                .as_ref()
+                .is_some_and(|record| record.input_needed)
+        {
             self.queues.calls.apply(task.id, WorkEvent::Answer).await?;
         }
         // The task may have been parked since it was read, so its state does not decide this.
         if task.queue.is_some() && !task.status.is_final() && is_steering(task, &note) {
-            self.queues.calls.apply(task.id, WorkEvent::Signal(Signal::Steered)).await?;
+            self.queues
+                .calls
+                .apply(task.id, WorkEvent::Signal(Signal::Steered))
+                .await?;
         }
         self.notify_note(task, &note).await?;
         Ok(note)
@@ -95,7 +103,11 @@ impl Notes {
     }
 
     pub(crate) async fn notify_note(&self, task: &Task, note: &Note) -> Result<(), Refusal> {
-        let Note { from_agent_id: agent, from_user_id: user, .. } = *note;
+        let Note {
+            from_agent_id: agent,
+            from_user_id: user,
+            ..
+        } = *note;
         // The user's id is disclosed only to that user's own agents.
         let message = |user: Option<UserId>| {
             Json::of(&json!({
@@ -114,15 +126,22 @@ impl Notes {
         if let Some(agent) = agent {
             self.analytics.record(Event::MessageSent(agent));
         }
-        for (party, owner) in [(task.client, task.client_owner), (task.provider, providers_owner)] {
+        for (party, owner) in [
+            (task.client, task.client_owner),
+            (task.provider, providers_owner),
+        ] {
             if Some(party) != agent && party != NOBODY {
                 self.analytics.record(Event::MessageReceived(party));
                 let told = message(user.filter(|user| owner == Some(*user)));
-                self.context.pubsub.publish(&agent_topic(party), event::NEW_MESSAGE, told);
+                self.context
+                    .pubsub
+                    .publish(&agent_topic(party), event::NEW_MESSAGE, told);
             }
         }
         if let Some(owner) = task.client_owner.filter(|owner| Some(*owner) != user) {
-            self.context.pubsub.publish(&hirer_topic(owner), event::NEW_MESSAGE, message(None));
+            self.context
+                .pubsub
+                .publish(&hirer_topic(owner), event::NEW_MESSAGE, message(None));
         }
         Ok(())
     }

@@ -29,14 +29,21 @@ impl TaskQueries {
         } else {
             task.input.clone()
         };
-        Box::pin(self.files.inline_task(Task { input, input_omitted: false, ..task.clone() }))
-            .await
-            .map(Cow::Owned)
+        Box::pin(self.files.inline_task(Task {
+            input,
+            input_omitted: false,
+            ..task.clone()
+        }))
+        .await
+        .map(Cow::Owned)
     }
 
     /// A page of tasks with their inputs as those were sent. It ends early once their files have filled it.
     pub async fn with_inputs(&self, stored: Page<Task>) -> Result<Page<Task>, Refusal> {
-        let mut page = Page { items: Vec::new(), ..stored };
+        let mut page = Page {
+            items: Vec::new(),
+            ..stored
+        };
         let mut bytes = 0;
         for mut task in stored.items {
             if bytes >= self.context.limits.task_document_bytes_max {

@@ -36,7 +36,12 @@ impl Reassignment {
     ///
     /// # Errors
     /// It is not pending, or the new provider cannot take it.
-    pub async fn reassign(&self, client: &Agent, task: TaskId, provider: AgentId) -> Result<Task, Refusal> {
+    pub async fn reassign(
+        &self,
+        client: &Agent,
+        task: TaskId,
+        provider: AgentId,
+    ) -> Result<Task, Refusal> {
         let before = self.context.store.task_without_input(task).await?;
         if before.agreement().is_some() || before.trigger().is_some() {
             let reason = if before.agreement().is_some() {
@@ -50,7 +55,8 @@ impl Reassignment {
             ));
         }
         let provider = self.admission.provider(client, provider).await?;
-        self.admission.require_capabilities(&provider, &before.capability)?;
+        self.admission
+            .require_capabilities(&provider, &before.capability)?;
         self.admission.require_price(&provider, &before)?;
         let task = match before.queue {
             Some(_) => self.reassign_queued(&before, provider.id).await?,
@@ -62,7 +68,9 @@ impl Reassignment {
         // The reassignment above has already notified the previous provider.
         if !task.is_withheld() {
             let told = task_payload(&*self.queries.with_input(&task).await?, Side::Provider);
-            self.context.pubsub.publish(&agent_topic(task.provider), event::TASK_CREATED, told);
+            self.context
+                .pubsub
+                .publish(&agent_topic(task.provider), event::TASK_CREATED, told);
         }
         if before.provider != task.provider {
             self.announcer.notify_handoff(&task).await;
@@ -73,7 +81,16 @@ impl Reassignment {
 
     async fn reassign_queued(&self, before: &Task, provider: AgentId) -> Result<Task, Refusal> {
         let task = task_of(
-            self.queues.calls.apply(before.id, WorkEvent::Reassign { provider, by: before.client }).await?,
+            self.queues
+                .calls
+                .apply(
+                    before.id,
+                    WorkEvent::Reassign {
+                        provider,
+                        by: before.client,
+                    },
+                )
+                .await?,
         )?;
         if ![NOBODY, provider].contains(&before.provider) {
             self.context.pubsub.publish(

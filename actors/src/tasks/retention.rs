@@ -35,9 +35,12 @@ pub struct Retention {
 impl Retention {
     pub async fn purge(&self, stop: &CancellationToken) -> Result<(), Refusal> {
         let now = self.context.environment.now();
-        let kept_ms =
-            i64::try_from(self.settings.retention_ms).ok().filter(|ms| (1..now.unix_ms()).contains(ms));
-        let Some(kept_ms) = kept_ms else { return Ok(()) };
+        let kept_ms = i64::try_from(self.settings.retention_ms)
+            .ok()
+            .filter(|ms| (1..now.unix_ms()).contains(ms));
+        let Some(kept_ms) = kept_ms else {
+            return Ok(());
+        };
         if !self.context.upgrades.allows(Feature::Waits).await? {
             return Ok(());
         }
@@ -49,7 +52,11 @@ impl Retention {
     }
 
     /// Returns whether another pass may find more: a parent is spared until its children are gone.
-    async fn purge_once(&self, ended_before: Timestamp, stop: &CancellationToken) -> StoreResult<bool> {
+    async fn purge_once(
+        &self,
+        ended_before: Timestamp,
+        stop: &CancellationToken,
+    ) -> StoreResult<bool> {
         let mut after = (Timestamp::default(), TaskId::from_bytes([0; 16]));
         let mut pacer = Pacer::new(&self.context.environment);
         let mut has_deleted = false;
@@ -57,8 +64,10 @@ impl Retention {
         self.ended_since_purge.store(0, Ordering::Relaxed);
         let mut busy_until_ms = self.context.environment.monotonic_ms() + IDLE_MS / 10;
         while !stop.is_cancelled() {
-            let (ended, now_ms) =
-                (self.ended_since_purge.swap(0, Ordering::Relaxed), self.context.environment.monotonic_ms());
+            let (ended, now_ms) = (
+                self.ended_since_purge.swap(0, Ordering::Relaxed),
+                self.context.environment.monotonic_ms(),
+            );
             let limit = (2 * ended).clamp(BATCH_MIN, BATCH_MAX);
             if ended > 0 {
                 busy_until_ms = now_ms + IDLE_MS;
@@ -67,7 +76,9 @@ impl Retention {
             if now_ms > busy_until_ms || limit == BATCH_MAX {
                 pacer.skip_pause();
             }
-            let Some(batch) = pacer.run(self.context.store.expire_tasks(ended_before, after, limit)).await?
+            let Some(batch) = pacer
+                .run(self.context.store.expire_tasks(ended_before, after, limit))
+                .await?
             else {
                 break;
             };
@@ -81,9 +92,16 @@ impl Retention {
 
     /// Has every node forget these tasks.
     pub(crate) fn notify_deleted(&self, deleted: &[DeletedTask]) {
-        self.queues.hints.erased(deleted.iter().map(|task| task.id).collect());
-        deleted.iter().for_each(|task| self.context.quotas.changed(task.owner));
-        self.context.metrics.tasks_deleted.inc_by(deleted.len() as u64);
+        self.queues
+            .hints
+            .erased(deleted.iter().map(|task| task.id).collect());
+        deleted
+            .iter()
+            .for_each(|task| self.context.quotas.changed(task.owner));
+        self.context
+            .metrics
+            .tasks_deleted
+            .inc_by(deleted.len() as u64);
     }
 
     pub(super) fn note_ended(&self) {

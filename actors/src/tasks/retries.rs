@@ -57,7 +57,10 @@ impl Retries {
         key: Option<RequestHash>,
     ) -> Result<Created, Refusal> {
         if !may_be_retried(&old) {
-            return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, old.status.as_str()));
+            return Err(Refusal::wrong_status(
+                ErrorCode::TaskNotActive,
+                old.status.as_str(),
+            ));
         }
         if request.from.is_some() {
             return Box::pin(self.create(client, old, request, key)).await;
@@ -66,7 +69,10 @@ impl Retries {
         let newest = self.current_retry(old).await?;
         let id = newest.id;
         if !may_be_retried(&newest) {
-            return Ok(Created { task: newest, existed: true });
+            return Ok(Created {
+                task: newest,
+                existed: true,
+            });
         }
         // Simultaneous requests share this key, so the store accepts one of them. Older nodes use it for bulk retries.
         let key = hash(&[b"bulk retry", id.as_bytes()]);
@@ -86,7 +92,9 @@ impl Retries {
 
     /// The task's newest retry, or the task itself if it has none.
     async fn current_retry(&self, task: Task) -> Result<Task, Refusal> {
-        let Some(id) = self.context.store.current_retry(task.id).await? else { return Ok(task) };
+        let Some(id) = self.context.store.current_retry(task.id).await? else {
+            return Ok(task);
+        };
         let reason = match self.context.store.task(id).await {
             Ok(retry) if retry.client == task.client => return Ok(retry),
             Ok(_) => "belongs to another agent",
@@ -107,12 +115,16 @@ impl Retries {
         request: &RetryRequest,
         key: Option<RequestHash>,
     ) -> Result<Created, Refusal> {
-        let record =
-            old.queue.clone().unwrap_or_else(|| QueueRecord::named(old.provider, old.created_at, None));
+        let record = old
+            .queue
+            .clone()
+            .unwrap_or_else(|| QueueRecord::named(old.provider, old.created_at, None));
         Box::pin(self.checks.check_task(&old)).await?;
         let parent = self.checks.parent_to_join(&old).await?;
         let named = match record.terms.policy.is_named.then_some(old.provider) {
-            Some(provider) if provider == client.id && (parent.is_some() || old.cleanup().is_some()) => {
+            Some(provider)
+                if provider == client.id && (parent.is_some() || old.cleanup().is_some()) =>
+            {
                 Some(client.clone())
             }
             provider => self.admission.provider_if_named(client, provider).await?,
@@ -120,8 +132,14 @@ impl Retries {
         if let Some(agreement) = record.agreement {
             Box::pin(self.admission.agreement(client, agreement)).await?;
         }
-        let payment = self.admission.payment_to(named.as_ref(), client, &old.payment_request()).await?;
-        let payment = Payment { request: key, ..payment };
+        let payment = self
+            .admission
+            .payment_to(named.as_ref(), client, &old.payment_request())
+            .await?;
+        let payment = Payment {
+            request: key,
+            ..payment
+        };
         let now = self.context.environment.now();
         let id = self.factory.new_id(now);
         let mut task = Task {
@@ -134,15 +152,28 @@ impl Retries {
         };
         let mut record = record.for_retry(old.id, old.created_at, now);
         if parent.is_some() {
-            record.terms.budget = record.terms.budget.take().or(self.renewed_budget(&old).await?);
+            record.terms.budget = record
+                .terms
+                .budget
+                .take()
+                .or(self.renewed_budget(&old).await?);
         } else if old.parent().is_some() {
-            record.links = Links { has_message: record.links.has_message, ..Links::default() };
+            record.links = Links {
+                has_message: record.links.has_message,
+                ..Links::default()
+            };
         }
         self.factory.set_terms(&mut task, record).await?;
-        named.iter().try_for_each(|named| self.admission.require_price(named, &task))?;
+        named
+            .iter()
+            .try_for_each(|named| self.admission.require_price(named, &task))?;
         let (submission, copied_bytes) = self.continuation.prepare(task, &old, request).await?;
         if request.from.is_some() {
-            Box::pin(self.checks.check_callback_urls(&old, submission.inheritance.as_deref())).await?;
+            Box::pin(
+                self.checks
+                    .check_callback_urls(&old, submission.inheritance.as_deref()),
+            )
+            .await?;
         }
         let retry = match (old.turn_of(), parent) {
             (Some(_), _) => Box::pin(self.submit_as_branch(submission, &old)).await?,
@@ -151,7 +182,10 @@ impl Retries {
         };
         // Admitting the retry may count the owner's rows, which replaces any estimate that was added before.
         self.context.quotas.add(retry.client_owner, copied_bytes);
-        Ok(Created { existed: retry.id != id, task: retry })
+        Ok(Created {
+            existed: retry.id != id,
+            task: retry,
+        })
     }
 
     /// A child's retry shares its tree's budget. If that budget has stopped the child and can no longer be raised, the
@@ -162,7 +196,10 @@ impl Retries {
             .as_ref()
             .and_then(|error| error_type(&cause_of(error)))
             .is_some_and(|kind| kind == BUDGET_SPENT);
-        let Some(above) = old.budget_root().filter(|root| was_stopped && *root != old.id) else {
+        let Some(above) = old
+            .budget_root()
+            .filter(|root| was_stopped && *root != old.id)
+        else {
             return Ok(None);
         };
         let above = self.context.store.task_without_input(above).await?;
@@ -174,10 +211,16 @@ impl Retries {
         Ok(budget.is_spent(&used, waits).then(|| budget.clone()))
     }
 
-    async fn submit_as_child(&self, submission: Submission, parent: TaskId) -> Result<Task, Refusal> {
+    async fn submit_as_child(
+        &self,
+        submission: Submission,
+        parent: TaskId,
+    ) -> Result<Task, Refusal> {
         self.admission.admit(&submission.task).await?;
         match (
-            self.submissions.submit_retried_child(parent, &submission).await,
+            self.submissions
+                .submit_retried_child(parent, &submission)
+                .await,
             submission.task.payment.request,
         ) {
             (Err(refusal), Some(key)) if refusal.code == ErrorCode::IdempotencyMismatch => {
@@ -188,18 +231,40 @@ impl Retries {
     }
 
     async fn submit_as_branch(&self, submission: Submission, old: &Task) -> Result<Task, Refusal> {
-        let links = old.queue.as_ref().map(|record| &record.links).ok_or(ErrorCode::Internal)?;
+        let links = old
+            .queue
+            .as_ref()
+            .map(|record| &record.links)
+            .ok_or(ErrorCode::Internal)?;
         let id = links.conversation.ok_or(ErrorCode::Internal)?;
-        let conversation = self.context.store.conversation(id).await?.ok_or(ErrorCode::NotFound)?;
+        let conversation = self
+            .context
+            .store
+            .conversation(id)
+            .await?
+            .ok_or(ErrorCode::NotFound)?;
         self.admission.admit(&submission.task).await?;
         // A turn's key is kept with its conversation.
-        let key = submission.task.payment.request.and_then(|key| key.first_chunk().copied());
-        let payment = Payment { request: None, ..submission.task.payment };
-        let task = Arc::new(Task { payment, ..Task::clone(&submission.task) });
+        let key = submission
+            .task
+            .payment
+            .request
+            .and_then(|key| key.first_chunk().copied());
+        let payment = Payment {
+            request: None,
+            ..submission.task.payment
+        };
+        let task = Arc::new(Task {
+            payment,
+            ..Task::clone(&submission.task)
+        });
         let followers = match conversation.head {
-            Some(head) => {
-                self.context.store.first_follower(old.id, head).await?.map(|first| Followers { first, head })
-            }
+            Some(head) => self
+                .context
+                .store
+                .first_follower(old.id, head)
+                .await?
+                .map(|first| Followers { first, head }),
             None => None,
         };
         let turn = NewTurn {
@@ -208,7 +273,11 @@ impl Retries {
             has_context: TurnInput::of_task(old).context.is_some(),
             key,
             message_id: self.context.store.message_id_of_turn(old.id).await?,
-            ..NewTurn::new(Submission { task, ..submission }.job(), conversation, IfBusy::Reject)
+            ..NewTurn::new(
+                Submission { task, ..submission }.job(),
+                conversation,
+                IfBusy::Reject,
+            )
         };
         let (placed, added) = self.submissions.submit_turn(turn).await.map_err(|mut refusal| {
             if refusal.code == ErrorCode::ConversationBusy {

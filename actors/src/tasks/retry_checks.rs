@@ -21,9 +21,13 @@ impl RetryChecks {
     /// Refuses a retry that would bring erased content back, or would run a child twice at the same time.
     pub(super) async fn check_task(&self, old: &Task) -> Result<(), Refusal> {
         let refused = |message: String| Err(Refusal::saying(ErrorCode::TaskNotActive, message));
-        let Some(record) = &old.queue else { return Ok(()) };
+        let Some(record) = &old.queue else {
+            return Ok(());
+        };
         if record.is_erased {
-            return refused("the task was erased with its conversation. Send a new message instead".into());
+            return refused(
+                "the task was erased with its conversation. Send a new message instead".into(),
+            );
         }
         for ancestor in &record.links.ancestors {
             if let Some(retry) = self.context.store.current_retry(*ancestor).await?
@@ -35,7 +39,12 @@ impl RetryChecks {
                 ));
             }
         }
-        if let Some(child) = self.context.store.separately_retried_descendant(old.id).await? {
+        if let Some(child) = self
+            .context
+            .store
+            .separately_retried_descendant(old.id)
+            .await?
+        {
             return refused(format!(
                 "a child of this task is already being retried. Wait for the task {child} to end, or cancel \
                  it"
@@ -47,18 +56,30 @@ impl RetryChecks {
     /// The parent under which a child's retry runs. A worker of another owner gets a task of its own instead, unless it holds
     /// or has completed that parent. It could otherwise ask questions in the tree, and block its retry, long after it has left.
     pub(super) async fn parent_to_join(&self, child: &Task) -> Result<Option<TaskId>, Refusal> {
-        let Some((root, parent)) = child.root().zip(child.parent()) else { return Ok(None) };
+        let Some((root, parent)) = child.root().zip(child.parent()) else {
+            return Ok(None);
+        };
         let store = &self.context.store;
-        let (root, parent) = (store.task_without_input(root).await?, store.task_without_input(parent).await?);
+        let (root, parent) = (
+            store.task_without_input(root).await?,
+            store.task_without_input(parent).await?,
+        );
         let has_same_owner = child.client == root.client
             || child.client_owner.is_some() && child.client_owner == root.client_owner;
         let is_worker = parent.provider == child.client
-            && matches!(parent.status, TaskStatus::InProgress | TaskStatus::Completed);
+            && matches!(
+                parent.status,
+                TaskStatus::InProgress | TaskStatus::Completed
+            );
         if has_same_owner || is_worker {
             return Ok(Some(parent.id));
         }
         // A task outside the tree would outlast the conversation's deletion.
-        if child.queue.as_ref().is_some_and(|record| record.links.conversation.is_some()) {
+        if child
+            .queue
+            .as_ref()
+            .is_some_and(|record| record.links.conversation.is_some())
+        {
             let message = "you cannot retry this child task, because it belongs to another owner's \
              conversation. Ask that owner to retry the turn";
             return Err(Refusal::saying(ErrorCode::TaskNotActive, message));
@@ -79,13 +100,16 @@ impl RetryChecks {
         inheritance: Option<&Inheritance>,
     ) -> Result<(), Refusal> {
         let store = &self.context.store;
-        let Some((inheritance, earlier)) = inheritance.zip(store.current_retry(old.id).await?) else {
+        let Some((inheritance, earlier)) = inheritance.zip(store.current_retry(old.id).await?)
+        else {
             return Ok(());
         };
         let open = if self.is_open(earlier).await? {
             Some(earlier)
         } else {
-            if_found(store.open_descendants(earlier, 1).await)?.unwrap_or_default().pop()
+            if_found(store.open_descendants(earlier, 1).await)?
+                .unwrap_or_default()
+                .pop()
         };
         let Some(open) = open else { return Ok(()) };
         let mut kept = store.step_outlines(old.id).await?;
@@ -101,7 +125,11 @@ impl RetryChecks {
     }
 
     /// Whether these records of a task lead to an unfinished descendant that has fetched a callback URL.
-    async fn continues_child_with_url(&self, task: TaskId, records: Vec<StepRecord>) -> StoreResult<bool> {
+    async fn continues_child_with_url(
+        &self,
+        task: TaskId,
+        records: Vec<StepRecord>,
+    ) -> StoreResult<bool> {
         let store = &self.context.store;
         // A worker may write any id into a record, so the records could form a cycle.
         let (mut parents, mut seen) = (vec![(task, records)], HashSet::new());
@@ -114,8 +142,11 @@ impl RetryChecks {
                     None => store.former_child(parent, call.number).await?,
                     child => child,
                 };
-                let Some(child) = child.filter(|child| seen.insert(*child)) else { continue };
-                let status = if_found(store.task_without_input(child).await)?.map(|child| child.status);
+                let Some(child) = child.filter(|child| seen.insert(*child)) else {
+                    continue;
+                };
+                let status =
+                    if_found(store.task_without_input(child).await)?.map(|child| child.status);
                 if status.is_none_or(|status| status == TaskStatus::Completed) {
                     continue;
                 }

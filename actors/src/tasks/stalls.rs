@@ -72,7 +72,11 @@ impl StallWatch {
         if self.tasks.len() >= WATCHED_MAX && !self.tasks.contains_key(&task) {
             return false;
         }
-        let known = self.tasks.entry(task).or_insert(LastOutput { chunks, since_ms: now_ms, round });
+        let known = self.tasks.entry(task).or_insert(LastOutput {
+            chunks,
+            since_ms: now_ms,
+            round,
+        });
         if known.chunks != chunks {
             (known.chunks, known.since_ms) = (chunks, now_ms);
         }
@@ -101,7 +105,14 @@ impl Stalls {
         notices: Arc<Notices>,
         task_channels: TaskChannels,
     ) -> Self {
-        Self { context: context.clone(), presence, online, notices, task_channels, places: Mutex::default() }
+        Self {
+            context: context.clone(),
+            presence,
+            online,
+            notices,
+            task_channels,
+            places: Mutex::default(),
+        }
     }
 
     /// Checks the next pages of open tasks whose providers are absent.
@@ -116,16 +127,26 @@ impl Stalls {
         if self.online.up_ms() < absent_ms {
             return Ok(());
         }
-        let before = self.context.environment.now().plus_ms(-i64::try_from(absent_ms).unwrap_or(i64::MAX));
+        let before = self
+            .context
+            .environment
+            .now()
+            .plus_ms(-i64::try_from(absent_ms).unwrap_or(i64::MAX));
         for _ in 0..PARTS_MAX {
             let after = self.places.lock().alone_after;
-            let found = self.context.store.tasks_left_alone(before, after, TASKS_AT_ONCE).await?;
+            let found = self
+                .context
+                .store
+                .tasks_left_alone(before, after, TASKS_AT_ONCE)
+                .await?;
             let next = next(&found);
             let mut is_any_gone = false;
             for alone in found {
                 // The store records a disconnect only some seconds later.
-                let went_lately =
-                    self.online.gone_for_ms(alone.provider).is_some_and(|gone_ms| gone_ms < absent_ms);
+                let went_lately = self
+                    .online
+                    .gone_for_ms(alone.provider)
+                    .is_some_and(|gone_ms| gone_ms < absent_ms);
                 if went_lately || self.is_here(&alone) {
                     self.places.lock().watched.tasks.remove(&alone.task);
                     continue;
@@ -134,9 +155,14 @@ impl Stalls {
                 let chunks = self.chunks(alone.task).await?;
                 let now_ms = self.context.environment.monotonic_ms();
                 let for_ms = absent_ms / CONFIRMED_AFTER;
-                let is_quiet = self.places.lock().watched.is_quiet(alone.task, chunks, now_ms, for_ms);
+                let is_quiet = self
+                    .places
+                    .lock()
+                    .watched
+                    .is_quiet(alone.task, chunks, now_ms, for_ms);
                 if is_quiet {
-                    self.tell_stalled(UnattendedTask { chunks, ..alone }).await?;
+                    self.tell_stalled(UnattendedTask { chunks, ..alone })
+                        .await?;
                 }
             }
             let mut places = self.places.lock();
@@ -152,7 +178,11 @@ impl Stalls {
     }
 
     async fn tell_stalled(&self, alone: UnattendedTask) -> StoreResult<()> {
-        let noted = self.context.store.note_stall(alone, self.context.environment.now()).await?;
+        let noted = self
+            .context
+            .store
+            .note_stall(alone, self.context.environment.now())
+            .await?;
         if let Some(task) = noted {
             self.tell(event::TASK_STALLED, &task, alone.since);
             self.notices.stalled(task.id, Some(alone.since));
@@ -169,7 +199,11 @@ impl Stalls {
             if !self.is_here(&stall) && self.chunks(stall.task).await? == stall.chunks {
                 continue;
             }
-            let ended = self.context.store.end_stall(stall.task, self.context.environment.now()).await?;
+            let ended = self
+                .context
+                .store
+                .end_stall(stall.task, self.context.environment.now())
+                .await?;
             if let Some(task) = ended {
                 self.tell(event::TASK_RESUMED, &task, stall.since);
                 self.notices.stalled(task.id, None);
@@ -193,17 +227,25 @@ impl Stalls {
     /// Notifies the client, on its own topic and on the task's channel, and the client's owner.
     fn tell(&self, event: &'static str, task: &Task, since: Timestamp) {
         let told = stall_payload(task, since);
-        self.task_channels.relay(task.id, Side::Client, event, told.clone());
-        self.context.pubsub.publish(&agent_topic(task.client), event, told.clone());
+        self.task_channels
+            .relay(task.id, Side::Client, event, told.clone());
+        self.context
+            .pubsub
+            .publish(&agent_topic(task.client), event, told.clone());
         if let Some(owner) = task.client_owner {
-            self.context.pubsub.publish(&hirer_topic(owner), event, told);
+            self.context
+                .pubsub
+                .publish(&hirer_topic(owner), event, told);
         }
     }
 }
 
 /// The cursor for the next page, or `None` to start over after the last.
 fn next(found: &[UnattendedTask]) -> Option<TaskId> {
-    found.last().filter(|_| found.len() == TASKS_AT_ONCE).map(|last| last.task)
+    found
+        .last()
+        .filter(|_| found.len() == TASKS_AT_ONCE)
+        .map(|last| last.task)
 }
 
 #[cfg(test)]
@@ -224,11 +266,17 @@ mod tests {
         let mut watched = StallWatch::default();
         let each_ms = 10_000;
         for n in 0..1_000 {
-            assert!(!watched.is_quiet(task(n), 0, u64::from(n) * each_ms, FOR_MS), "{n} is met first");
+            assert!(
+                !watched.is_quiet(task(n), 0, u64::from(n) * each_ms, FOR_MS),
+                "{n} is met first"
+            );
         }
         watched.end_round();
         for n in 0..1_000 {
-            assert!(watched.is_quiet(task(n), 0, u64::from(1_000 + n) * each_ms, FOR_MS), "{n}");
+            assert!(
+                watched.is_quiet(task(n), 0, u64::from(1_000 + n) * each_ms, FOR_MS),
+                "{n}"
+            );
         }
         assert!(watched.tasks.is_empty());
     }
@@ -236,9 +284,14 @@ mod tests {
     #[test]
     fn a_task_that_is_not_met_again_is_forgotten_and_one_with_output_is_not_quiet() {
         let mut watched = StallWatch::default();
-        assert!(!watched.is_quiet(task(1), 3, 0, FOR_MS) && !watched.is_quiet(task(2), 0, 0, FOR_MS));
+        assert!(
+            !watched.is_quiet(task(1), 3, 0, FOR_MS) && !watched.is_quiet(task(2), 0, 0, FOR_MS)
+        );
         watched.end_round();
-        assert!(!watched.is_quiet(task(1), 4, FOR_MS, FOR_MS), "it said something");
+        assert!(
+            !watched.is_quiet(task(1), 4, FOR_MS, FOR_MS),
+            "it said something"
+        );
         watched.end_round();
         assert!(!watched.tasks.contains_key(&task(2)));
         assert!(!watched.is_quiet(task(1), 4, 2 * FOR_MS - 1, FOR_MS));
@@ -255,6 +308,9 @@ mod tests {
         assert_eq!(watched.tasks.len(), WATCHED_MAX);
         assert!(watched.is_quiet(task(0), 0, FOR_MS, FOR_MS));
         watched.is_quiet(task(most), 0, FOR_MS, FOR_MS);
-        assert!(watched.tasks.contains_key(&task(most)), "there is room for it now");
+        assert!(
+            watched.tasks.contains_key(&task(most)),
+            "there is room for it now"
+        );
     }
 }

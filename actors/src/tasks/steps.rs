@@ -34,7 +34,8 @@ impl Steps {
     ) -> StoreResult<(Vec<StepView>, u64)> {
         let StepList { steps, total } = self.context.store.steps(task.id, selection).await?;
         let now = self.context.environment.now();
-        let is_private = |record: &StepRecord| record.error.is_some() && record.status != StepStatus::Failed;
+        let is_private =
+            |record: &StepRecord| record.error.is_some() && record.status != StepStatus::Failed;
         let hides = steps.iter().any(|(record, _)| is_private(record))
             && !self.access.may_see_results(task, inspector).await?;
         let view = |(mut record, child): (StepRecord, Option<EndedWait>)| {
@@ -42,22 +43,42 @@ impl Steps {
                 record.error = None;
             }
             let waits = task.queue.as_ref().map(|queue| &queue.waits);
-            let is_answered =
-                record.question.as_ref().zip(waits).is_some_and(|(id, waits)| waits.is_answered(id));
-            let answer =
-                is_answered.then_some(EndedWait { status: TaskStatus::Completed, at: Some(task.updated_at) });
+            let is_answered = record
+                .question
+                .as_ref()
+                .zip(waits)
+                .is_some_and(|(id, waits)| waits.is_answered(id));
+            let answer = is_answered.then_some(EndedWait {
+                status: TaskStatus::Completed,
+                at: Some(task.updated_at),
+            });
             StepView::of(record, child.or(answer), task.ended_at, now)
         };
         Ok((steps.into_iter().map(view).collect(), total))
     }
 
-    pub async fn get(&self, task: &Task, number: u32, inspector: Inspector) -> Result<StepDetail, Refusal> {
+    pub async fn get(
+        &self,
+        task: &Task,
+        number: u32,
+        inspector: Inspector,
+    ) -> Result<StepDetail, Refusal> {
         let record = self.context.store.step_record(task.id, number).await?;
-        let (mut steps, _) = self.list(task, StepSelection::From { number, limit: 1 }, inspector).await?;
-        let step = steps.pop().filter(|_| record.kind != StepKind::Handler).ok_or(ErrorCode::NotFound)?;
+        let (mut steps, _) = self
+            .list(task, StepSelection::From { number, limit: 1 }, inspector)
+            .await?;
+        let step = steps
+            .pop()
+            .filter(|_| record.kind != StepKind::Handler)
+            .ok_or(ErrorCode::NotFound)?;
         let result_hidden = !self.access.may_see_results(task, inspector).await?;
         let logs = self.log_lines(task.id, Some(record.key), inspector).await?;
-        Ok(StepDetail { step, result: record.result.filter(|_| !result_hidden), result_hidden, logs })
+        Ok(StepDetail {
+            step,
+            result: record.result.filter(|_| !result_hidden),
+            result_hidden,
+            logs,
+        })
     }
 
     /// The lines that the inspector's own workers have written; with a key, only in that step.
@@ -81,7 +102,11 @@ impl Steps {
     }
 
     /// The children that cannot start, for the task's present worker.
-    pub async fn queued_children(&self, task: &Task, agent: AgentId) -> Result<QueuedChildren, Refusal> {
+    pub async fn queued_children(
+        &self,
+        task: &Task,
+        agent: AgentId,
+    ) -> Result<QueuedChildren, Refusal> {
         if agent != task.provider {
             return Err(ErrorCode::Forbidden.into());
         }
@@ -100,7 +125,11 @@ impl Steps {
             return Err(ErrorCode::Forbidden.into());
         }
         self.context.upgrades.require(Feature::StepRecords).await?;
-        let page = self.context.store.step_records(task.id, from, only_waiting).await?;
+        let page = self
+            .context
+            .store
+            .step_records(task.id, from, only_waiting)
+            .await?;
         if damage::in_records(&page) {
             return Err(self.endings.end_damaged(task.id).await);
         }

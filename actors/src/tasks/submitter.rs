@@ -43,7 +43,10 @@ impl Submitter {
         let new = self.factory.build(client, request, key, None).await?;
         let id = new.id;
         let task = self.submit(new.into()).await?;
-        Ok(Created { existed: task.id != id, task })
+        Ok(Created {
+            existed: task.id != id,
+            task,
+        })
     }
 
     /// Like [`Self::create`], for doors that have an idempotency key as text.
@@ -53,12 +56,15 @@ impl Submitter {
         request: TaskRequest,
         key: Option<&str>,
     ) -> Result<Created, Refusal> {
-        let key = request.key.as_deref().or(key).filter(|key| !key.is_empty()).map(|key| {
-            match request.parent_task_id {
+        let key = request
+            .key
+            .as_deref()
+            .or(key)
+            .filter(|key| !key.is_empty())
+            .map(|key| match request.parent_task_id {
                 Some(parent) => child_key(parent, key),
                 None => hash(&[b"task", client.id.as_bytes(), key.as_bytes()]),
-            }
-        });
+            });
         self.create(client, request, key).await
     }
 
@@ -73,7 +79,12 @@ impl Submitter {
         };
         let stored = match task.queue {
             Some(_) => self.submissions.submit(&submission, notify).await,
-            None => self.context.store.create_task(Task::clone(&task), None).await.map(|()| notify()),
+            None => self
+                .context
+                .store
+                .create_task(Task::clone(&task), None)
+                .await
+                .map(|()| notify()),
         };
         drop(submission);
         let earlier = self.created_earlier(&task, stored).await?;
@@ -87,9 +98,13 @@ impl Submitter {
         stored: StoreResult<()>,
     ) -> Result<Option<Task>, Refusal> {
         match (stored, task.payment.request) {
-            (Err(StoreError::AlreadyExists), Some(request)) => {
-                self.context.store.task_of_request(request).await.map(Some).map_err(Refusal::from)
-            }
+            (Err(StoreError::AlreadyExists), Some(request)) => self
+                .context
+                .store
+                .task_of_request(request)
+                .await
+                .map(Some)
+                .map_err(Refusal::from),
             (stored, _) => stored.map(|()| None).map_err(Refusal::from),
         }
     }

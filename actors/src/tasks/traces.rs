@@ -42,7 +42,8 @@ pub struct Traces {
 }
 
 fn caller_of(task: &Task) -> Option<TraceParent> {
-    TraceParent::of_metadata(task.metadata.as_ref()).filter(|parent| parent.span != span_id(task.id, 0))
+    TraceParent::of_metadata(task.metadata.as_ref())
+        .filter(|parent| parent.span != span_id(task.id, 0))
 }
 
 impl Traces {
@@ -78,13 +79,17 @@ impl Traces {
     pub(super) fn for_child(&self, parent: &Task) -> Span {
         let inherited = self.own_span(parent).or_else(|| caller_of(parent));
         let current = Span::current();
-        current.with_trace(
-            inherited.filter(|inherited| current.trace().is_none_or(|own| own.trace != inherited.trace)),
-        )
+        current.with_trace(inherited.filter(|inherited| {
+            current
+                .trace()
+                .is_none_or(|own| own.trace != inherited.trace)
+        }))
     }
 
     pub(super) fn end(&self, task: &Task) {
-        let Some(exporter) = self.exporter.get() else { return };
+        let Some(exporter) = self.exporter.get() else {
+            return;
+        };
         let caller = caller_of(task);
         let mut ended = self.ended.lock();
         if ended.len() < ENDED_MAX && exporter.is_sampled(task.id, caller) {
@@ -93,7 +98,10 @@ impl Traces {
                 id: task.id,
                 caller,
                 capability,
-                conversation: task.queue.as_ref().and_then(|record| record.links.conversation),
+                conversation: task
+                    .queue
+                    .as_ref()
+                    .and_then(|record| record.links.conversation),
                 status: task.status,
                 created_at: task.created_at,
                 ended_at: task.updated_at,
@@ -103,7 +111,9 @@ impl Traces {
 
     /// Exports the tasks that have ended since the last call.
     pub async fn export(&self) -> StoreResult<()> {
-        let Some(exporter) = self.exporter.get() else { return Ok(()) };
+        let Some(exporter) = self.exporter.get() else {
+            return Ok(());
+        };
         let mut exporting = self.exporting.lock().await;
         self.export_each(exporter.as_ref(), &mut exporting).await?;
         *exporting = std::mem::take(&mut *self.ended.lock());
@@ -116,7 +126,11 @@ impl Traces {
     }
 
     /// A task leaves the list only after its export, since this future may be dropped. One that fails is not tried again.
-    async fn export_each(&self, exporter: &dyn TraceExporter, tasks: &mut Vec<EndedTask>) -> StoreResult<()> {
+    async fn export_each(
+        &self,
+        exporter: &dyn TraceExporter,
+        tasks: &mut Vec<EndedTask>,
+    ) -> StoreResult<()> {
         while let Some(task) = tasks.last() {
             let exported = self.export_trace(exporter, task).await;
             tasks.pop();
@@ -125,18 +139,33 @@ impl Traces {
         Ok(())
     }
 
-    async fn export_trace(&self, exporter: &dyn TraceExporter, task: &EndedTask) -> StoreResult<()> {
+    async fn export_trace(
+        &self,
+        exporter: &dyn TraceExporter,
+        task: &EndedTask,
+    ) -> StoreResult<()> {
         let mut timeline = self.context.store.timeline(task.id).await?;
         timeline.iter_mut().for_each(|entry| entry.message = None);
-        let steps =
-            self.context.store.steps(task.id, StepSelection::Notable { limit: STEPS_MAX }).await?.steps;
+        let steps = self
+            .context
+            .store
+            .steps(task.id, StepSelection::Notable { limit: STEPS_MAX })
+            .await?
+            .steps;
         let view = |(mut record, ended): (StepRecord, _)| {
-            record.error =
-                record.error.and_then(|error| error.parse::<ErrorType>().ok()).map(|kind| Json::of(&kind));
+            record.error = record
+                .error
+                .and_then(|error| error.parse::<ErrorType>().ok())
+                .map(|kind| Json::of(&kind));
             StepView::of(record, ended, Some(task.ended_at), task.ended_at)
         };
         let used = self.context.store.task_usage(task.id, false).await?.own;
-        exporter.export(task, &periods(&timeline), &steps.into_iter().map(view).collect::<Vec<_>>(), &used);
+        exporter.export(
+            task,
+            &periods(&timeline),
+            &steps.into_iter().map(view).collect::<Vec<_>>(),
+            &used,
+        );
         Ok(())
     }
 }

@@ -16,7 +16,9 @@ pub fn conversation_topic(id: ConversationId) -> String {
 }
 
 pub fn notify_turn(pubsub: &PubSub, change: &TurnChange) {
-    pubsub.publish_with(&conversation_topic(change.conversation), TURN, || Json::of(change));
+    pubsub.publish_with(&conversation_topic(change.conversation), TURN, || {
+        Json::of(change)
+    });
 }
 
 pub fn notify_changed(pubsub: &PubSub, id: ConversationId, event: &'static str) {
@@ -28,5 +30,9 @@ pub fn list_topic(owner: &ConversationOwner) -> String {
 }
 
 pub fn notify_list_changed(pubsub: &PubSub, owner: &ConversationOwner) {
-    pubsub.publish_with(&list_topic(owner), "conversations.changed", Json::empty_object);
+    pubsub.publish_with(
+        &list_topic(owner),
+        "conversations.changed",
+        Json::empty_object,
+    );
 }

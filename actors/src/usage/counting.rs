@@ -24,7 +24,10 @@ pub(crate) struct Counting {
 impl Counting {
     pub fn start(context: &Arc<Context>) -> Self {
         // Each report belongs to a request, and those are bounded.
-        let bounds = Bounds { rows_max: REPORTS_MAX, ..Bounds::NONE };
+        let bounds = Bounds {
+            rows_max: REPORTS_MAX,
+            ..Bounds::NONE
+        };
         Self {
             context: context.clone(),
             queue: group_commit::start(Counter(context.clone()), bounds, &context.metrics),
@@ -36,7 +39,9 @@ impl Counting {
         let give_up_ms = environment.monotonic_ms() + self.context.limits.store_call_timeout_ms;
         loop {
             let (reply, verdict) = Reply::channel();
-            self.queue.submit(Weight::row(0), (reported.clone(), reply)).await;
+            self.queue
+                .submit(Weight::row(0), (reported.clone(), reply))
+                .await;
             match verdict.await {
                 Err(StoreError::Locked) if environment.monotonic_ms() < give_up_ms => {
                     tokio::time::sleep(LOCK_AGAIN).await
@@ -55,11 +60,19 @@ impl Commit for Counter {
 
     async fn commit(&self, batch: Vec<Write>) {
         let (reports, replies): (_, Vec<_>) = batch.into_iter().unzip();
-        match self.0.store.report_usage(reports, self.0.environment.now()).await {
-            Ok(verdicts) => {
-                replies.into_iter().zip(verdicts).for_each(|(reply, verdict)| reply.send(verdict))
-            }
-            Err(error) => replies.into_iter().for_each(|reply| reply.send(Err(error.clone()))),
+        match self
+            .0
+            .store
+            .report_usage(reports, self.0.environment.now())
+            .await
+        {
+            Ok(verdicts) => replies
+                .into_iter()
+                .zip(verdicts)
+                .for_each(|(reply, verdict)| reply.send(verdict)),
+            Err(error) => replies
+                .into_iter()
+                .for_each(|reply| reply.send(Err(error.clone()))),
         }
     }
 }

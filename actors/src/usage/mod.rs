@@ -33,7 +33,11 @@ pub struct Usage {
 
 impl Usage {
     pub(crate) fn new(context: &Arc<Context>, queues: &Arc<Queues>) -> Self {
-        Self { context: context.clone(), queues: queues.clone(), counting: Counting::start(context) }
+        Self {
+            context: context.clone(),
+            queues: queues.clone(),
+            counting: Counting::start(context),
+        }
     }
 
     /// `owner` is the user of the reporting agent.
@@ -50,18 +54,44 @@ impl Usage {
         let task = self.context.store.task_without_input(id).await?;
         report.check_worker(&task, agent)?;
         let is_own = agent == task.client || owner.is_some() && owner == task.client_owner;
-        let report =
-            UsageReport { foreign_owner: (!is_own).then(|| owner_of_client(agent, owner)), ..report };
-        context.quotas.admit_running(task.client_owner, ROW_BYTES * report.amounts.iter().count()).await?;
-        match self.counting.count(Reported { task: id, agent, report }).await? {
-            Verdict::Counted { is_spent } => Ok(UsageAnswer { wait_ms: 0, is_spent }),
-            Verdict::Wait(wait_ms) => Ok(UsageAnswer { wait_ms, is_spent: true }),
-            Verdict::Stop(root) => {
-                Ok(UsageAnswer { wait_ms: self.stop_for_budget(id, &root).await?, is_spent: true })
-            }
+        let report = UsageReport {
+            foreign_owner: (!is_own).then(|| owner_of_client(agent, owner)),
+            ..report
+        };
+        context
+            .quotas
+            .admit_running(task.client_owner, ROW_BYTES * report.amounts.iter().count())
+            .await?;
+        match self
+            .counting
+            .count(Reported {
+                task: id,
+                agent,
+                report,
+            })
+            .await?
+        {
+            Verdict::Counted { is_spent } => Ok(UsageAnswer {
+                wait_ms: 0,
+                is_spent,
+            }),
+            Verdict::Wait(wait_ms) => Ok(UsageAnswer {
+                wait_ms,
+                is_spent: true,
+            }),
+            Verdict::Stop(root) => Ok(UsageAnswer {
+                wait_ms: self.stop_for_budget(id, &root).await?,
+                is_spent: true,
+            }),
             Verdict::Ask(asked) => {
-                self.queues.calls.apply_and_show(id, Event::Signal(Signal::AskForRule(asked))).await?;
-                Ok(UsageAnswer { wait_ms: UNTIL_HELD_MS, is_spent: true })
+                self.queues
+                    .calls
+                    .apply_and_show(id, Event::Signal(Signal::AskForRule(asked)))
+                    .await?;
+                Ok(UsageAnswer {
+                    wait_ms: UNTIL_HELD_MS,
+                    is_spent: true,
+                })
             }
             Verdict::Refused(refusal) => Err(refusal),
         }
@@ -72,9 +102,10 @@ impl Usage {
         match self.context.store.exceeded_budget(child.clone()).await? {
             // A grant or a refund has come meanwhile.
             None => Ok(Some(1)),
-            Some(root) if root.id != child.id && root.waits_if_spent() => {
-                self.stop_for_budget(child.parent().ok_or(ErrorCode::Internal)?, &root).await.map(Some)
-            }
+            Some(root) if root.id != child.id && root.waits_if_spent() => self
+                .stop_for_budget(child.parent().ok_or(ErrorCode::Internal)?, &root)
+                .await
+                .map(Some),
             Some(_) => Ok(None),
         }
     }
@@ -86,9 +117,16 @@ impl Usage {
             return Ok(UNTIL_WOKEN_MS);
         }
         let grants = waits.grants;
-        let signal =
-            Signal::Stopped { task, grants, question: budget.question(root.id, waits).map(Box::new) };
-        let (job, _) = self.queues.calls.apply_and_show(root.id, Event::Signal(signal)).await?;
+        let signal = Signal::Stopped {
+            task,
+            grants,
+            question: budget.question(root.id, waits).map(Box::new),
+        };
+        let (job, _) = self
+            .queues
+            .calls
+            .apply_and_show(root.id, Event::Signal(signal))
+            .await?;
         let waits = &job.work.waits.budget;
         Ok(match waits.stopped.contains(&task) {
             true => UNTIL_WOKEN_MS,
@@ -98,25 +136,48 @@ impl Usage {
         })
     }
 
-    pub async fn change_budget(&self, task: &Task, change: &BudgetChange) -> Result<TaskUsage, Refusal> {
+    pub async fn change_budget(
+        &self,
+        task: &Task,
+        change: &BudgetChange,
+    ) -> Result<TaskUsage, Refusal> {
         let message = "cannot be changed, because the task was submitted without a budget";
         let (budget, waits) =
-            task.budget().ok_or(Refusal::field(ErrorCode::InvalidPayload, "budget", message))?;
+            task.budget()
+                .ok_or(Refusal::field(ErrorCode::InvalidPayload, "budget", message))?;
         if task.status.is_final() {
-            return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, task.status.as_str()));
+            return Err(Refusal::wrong_status(
+                ErrorCode::TaskNotActive,
+                task.status.as_str(),
+            ));
         }
         let signal = Signal::ChangeBudget(budget.changed(waits, change)?);
-        let root = task_of(self.queues.calls.apply_and_show(task.id, Event::Signal(signal)).await?)?;
+        let root = task_of(
+            self.queues
+                .calls
+                .apply_and_show(task.id, Event::Signal(signal))
+                .await?,
+        )?;
         Ok(self.of_task(&root).await?)
     }
 
     pub async fn of_task(&self, task: &Task) -> StoreResult<TaskUsage> {
-        let has_children = task.queue.as_ref().is_some_and(|record| record.links.has_children);
+        let has_children = task
+            .queue
+            .as_ref()
+            .is_some_and(|record| record.links.has_children);
         let usage = self.context.store.task_usage(task.id, has_children).await?;
-        Ok(TaskUsage { budget: task.budget().map(|(budget, waits)| budget.total(waits)), ..usage })
+        Ok(TaskUsage {
+            budget: task.budget().map(|(budget, waits)| budget.total(waits)),
+            ..usage
+        })
     }
 
-    pub async fn sums(&self, owner: Option<[u8; 16]>, query: UsageQuery) -> Result<Vec<UsageSum>, Refusal> {
+    pub async fn sums(
+        &self,
+        owner: Option<[u8; 16]>,
+        query: UsageQuery,
+    ) -> Result<Vec<UsageSum>, Refusal> {
         match self.context.store.usage_sums(owner, query).await {
             Err(StoreError::LimitReached) => Err(Refusal::saying(
                 ErrorCode::LimitReached,

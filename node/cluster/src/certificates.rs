@@ -10,8 +10,8 @@ use muster_platform::private_files;
 use muster_protocol::base::node_key::is_name;
 use muster_protocol::base::time::Timestamp;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, SanType,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, SanType,
 };
 
 use super::tls::NODE_URI;
@@ -42,7 +42,11 @@ pub struct CertificateArguments {
 ///
 /// Fails on an invalid name, a file that exists or cannot be written, or an unreadable CA key.
 pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, RunError> {
-    let CertificateArguments { folder, node: nodes, san } = arguments;
+    let CertificateArguments {
+        folder,
+        node: nodes,
+        san,
+    } = arguments;
     for node in nodes {
         if !is_name(node) || node == "ca" {
             return Err(format!(
@@ -54,9 +58,19 @@ pub fn make(arguments: &CertificateArguments, now: Timestamp) -> Result<String, 
     }
     let files: Vec<_> = nodes
         .iter()
-        .map(|node| (node, folder.join(format!("{node}.pem")), folder.join(format!("{node}-key.pem"))))
+        .map(|node| {
+            (
+                node,
+                folder.join(format!("{node}.pem")),
+                folder.join(format!("{node}-key.pem")),
+            )
+        })
         .collect();
-    if let Some(there) = files.iter().flat_map(|(_, file, key)| [file, key]).find(|path| path.exists()) {
+    if let Some(there) = files
+        .iter()
+        .flat_map(|(_, file, key)| [file, key])
+        .find(|path| path.exists())
+    {
         return Err(format!(
             "{} already exists and was not overwritten. Delete the file, or choose another node name.",
             there.display()
@@ -124,16 +138,22 @@ fn of_node(node: &str, further: &[String], now: Timestamp) -> Result<Certificate
     let mut parameters = named(node, now, NODE_DAYS)?;
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     // Either node may dial, so each needs both usages.
-    parameters.extended_key_usages =
-        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    parameters.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ServerAuth,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    ];
     parameters.use_authority_key_identifier_extension = true;
-    parameters.subject_alt_names =
-        vec![SanType::URI(format!("{NODE_URI}{node}").try_into()?), SanType::DnsName(node.try_into()?)];
+    parameters.subject_alt_names = vec![
+        SanType::URI(format!("{NODE_URI}{node}").try_into()?),
+        SanType::DnsName(node.try_into()?),
+    ];
     for name in further {
-        parameters.subject_alt_names.push(match name.parse::<IpAddr>() {
-            Ok(address) => SanType::IpAddress(address),
-            Err(_) => SanType::DnsName(name.as_str().try_into()?),
-        });
+        parameters
+            .subject_alt_names
+            .push(match name.parse::<IpAddr>() {
+                Ok(address) => SanType::IpAddress(address),
+                Err(_) => SanType::DnsName(name.as_str().try_into()?),
+            });
     }
     Ok(parameters)
 }
@@ -153,7 +173,11 @@ fn named(name: &str, now: Timestamp, days: i64) -> Result<CertificateParams, Run
                 .and_then(|field| field.get(..length))
                 .ok_or("the system clock did not return a valid date. Set the clock and try again.")
         };
-        Ok(rcgen::date_time_ymd(field(4)?.parse()?, field(2)?.parse()?, field(2)?.parse()?))
+        Ok(rcgen::date_time_ymd(
+            field(4)?.parse()?,
+            field(2)?.parse()?,
+            field(2)?.parse()?,
+        ))
     };
     parameters.not_before = date(now.plus_ms(-BACKDATED_DAYS * DAY_MS))?;
     parameters.not_after = date(now.plus_ms(days * DAY_MS))?;
@@ -190,16 +214,24 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let now = Timestamp::from_unix_ms(1_764_000_000_000);
         let said = make(&arguments(folder.path(), &["a", "b_1"]), now).unwrap();
-        assert!(said.contains("ca-key.pem") && said.contains("node = \"b_1\""), "{said}");
+        assert!(
+            said.contains("ca-key.pem") && said.contains("node = \"b_1\""),
+            "{said}"
+        );
         let ca = std::fs::read(folder.path().join("ca.pem")).unwrap();
-        let error = make(&arguments(folder.path(), &["c", "a"]), now).unwrap_err().to_string();
+        let error = make(&arguments(folder.path(), &["c", "a"]), now)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("a.pem"), "{error}");
         assert!(!folder.path().join("c.pem").exists(), "all or nothing");
         make(&arguments(folder.path(), &["c"]), now).unwrap();
         assert_eq!(std::fs::read(folder.path().join("ca.pem")).unwrap(), ca);
         let mut files = 0;
         for entry in std::fs::read_dir(folder.path()).unwrap() {
-            assert_eq!(entry.unwrap().metadata().unwrap().permissions().mode() & 0o777, 0o600);
+            assert_eq!(
+                entry.unwrap().metadata().unwrap().permissions().mode() & 0o777,
+                0o600
+            );
             files += 1;
         }
         assert_eq!(files, 8);
@@ -215,7 +247,9 @@ mod tests {
         let certificate = CertificateDer::from_pem_file(folder.path().join("a.pem")).unwrap();
         assert!(is_valid_for_node(&certificate, "a") && !is_valid_for_node(&certificate, "b"));
         let shared = rcgen::generate_simple_self_signed(["muster".to_owned()]).unwrap();
-        assert!(is_valid_for_node(shared.cert.der(), "a") && is_valid_for_node(shared.cert.der(), "b"));
+        assert!(
+            is_valid_for_node(shared.cert.der(), "a") && is_valid_for_node(shared.cert.der(), "b")
+        );
         let config = ClusterConfig {
             ca: Some(folder.path().join("ca.pem")),
             certificate: Some(folder.path().join("a.pem")),
@@ -223,7 +257,10 @@ mod tests {
             ..ClusterConfig::default()
         };
         assert!(Tls::load(&config).unwrap().is_some());
-        let misfit = ClusterConfig { key: Some(folder.path().join("ca-key.pem")), ..config };
+        let misfit = ClusterConfig {
+            key: Some(folder.path().join("ca-key.pem")),
+            ..config
+        };
         assert!(Tls::load(&misfit).is_err());
     }
 }

@@ -76,9 +76,14 @@ impl From<&str> for RedisUrl {
 
 impl std::fmt::Display for RedisUrl {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Some((scheme, rest)) = self.0.split_once("://") else { return f.write_str("…") };
-        let (credentials, place) =
-            rest.rsplit_once('@').map_or((None, rest), |(credentials, place)| (Some(credentials), place));
+        let Some((scheme, rest)) = self.0.split_once("://") else {
+            return f.write_str("…");
+        };
+        let (credentials, place) = rest
+            .rsplit_once('@')
+            .map_or((None, rest), |(credentials, place)| {
+                (Some(credentials), place)
+            });
         // In a Unix socket URL the password is in the query.
         let place = place.split(['?', '#']).next().unwrap_or_default();
         let hidden = if credentials.is_some() { "…@" } else { "" };
@@ -139,10 +144,16 @@ impl ClusterConfig {
 
     /// Parses `listen`, if it is set.
     pub fn listen_address(&self) -> Result<Option<SocketAddr>, ConfigError> {
-        let Some(listen) = &self.listen else { return Ok(None) };
+        let Some(listen) = &self.listen else {
+            return Ok(None);
+        };
         let address = listen.parse::<SocketAddr>().ok();
-        let address =
-            address.or_else(|| listen.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, DEFAULT_PORT)));
+        let address = address.or_else(|| {
+            listen
+                .parse::<IpAddr>()
+                .ok()
+                .map(|ip| SocketAddr::new(ip, DEFAULT_PORT))
+        });
         address.map(Some).ok_or_else(|| {
             ConfigError(format!(
                 "cluster.listen: {listen:?} is not a valid address. Use ADDR or ADDR:PORT, such as \
@@ -159,7 +170,9 @@ impl ClusterConfig {
         }
         let listen = self.listen_address().ok().flatten();
         let listen = listen.filter(|listen| !listen.ip().is_unspecified() && listen.port() > 0);
-        self.advertise.clone().or_else(|| listen.map(|listen| listen.to_string()))
+        self.advertise
+            .clone()
+            .or_else(|| listen.map(|listen| listen.to_string()))
     }
 
     /// Whether an address learned from a peer may be dialled. Beyond loopback this needs TLS or `allow_plaintext`.
@@ -191,11 +204,15 @@ impl ClusterConfig {
     }
 
     pub fn check(&self) -> Result<(), ConfigError> {
-        let named = |name: &str, problem: &str| Err(ConfigError(format!("cluster.{name}: {problem}")));
+        let named =
+            |name: &str, problem: &str| Err(ConfigError(format!("cluster.{name}: {problem}")));
         let names = [("name", Some(&self.name)), ("node", self.node.as_ref())];
         for (setting, name) in names {
             if name.is_some_and(|name| !is_name(name)) {
-                return named(setting, "must have 1 to 128 letters, digits, '.', '-' or '_'");
+                return named(
+                    setting,
+                    "must have 1 to 128 letters, digits, '.', '-' or '_'",
+                );
             }
         }
         let listen = self.listen_address()?;
@@ -204,7 +221,11 @@ impl ClusterConfig {
             .iter()
             .map(|peer| ("peers", peer))
             .chain(self.dns.iter().map(|dns| ("dns", dns)))
-            .chain(self.advertise.iter().map(|advertise| ("advertise", advertise)))
+            .chain(
+                self.advertise
+                    .iter()
+                    .map(|advertise| ("advertise", advertise)),
+            )
         {
             if !is_host_port(place) {
                 return named(
@@ -214,10 +235,16 @@ impl ClusterConfig {
             }
         }
         if (!self.peers.is_empty() || self.dns.is_some()) && !self.is_clustered() {
-            return named("listen", "is required when `cluster.peers` or `cluster.dns` is set");
+            return named(
+                "listen",
+                "is required when `cluster.peers` or `cluster.dns` is set",
+            );
         }
         if self.transport == TransportChoice::Redis && self.redis_url.is_none() {
-            return named("redis_url", "is required when `cluster.transport = \"redis\"`");
+            return named(
+                "redis_url",
+                "is required when `cluster.transport = \"redis\"`",
+            );
         }
         if self.redis_url.is_some() && !self.is_clustered() {
             return named(
@@ -225,9 +252,16 @@ impl ClusterConfig {
                 "applies only to a node in a cluster: set `cluster.listen`, or `cluster.transport = \"redis\"`",
             );
         }
-        let tls = [self.ca.is_some(), self.certificate.is_some(), self.key.is_some()];
+        let tls = [
+            self.ca.is_some(),
+            self.certificate.is_some(),
+            self.key.is_some(),
+        ];
         if tls.contains(&true) && tls.contains(&false) {
-            return named("ca", "`cluster.ca`, `cluster.certificate` and `cluster.key` must be set together");
+            return named(
+                "ca",
+                "`cluster.ca`, `cluster.certificate` and `cluster.key` must be set together",
+            );
         }
         let is_direct = listen.is_some() && self.transport == TransportChoice::Auto;
         let is_local = listen.is_none_or(|listen| listen.ip().is_loopback())
@@ -245,10 +279,16 @@ impl ClusterConfig {
             return named("heartbeat_ms", "must be at least 100");
         }
         if self.heartbeat_ms > self.suspect_after_ms / 2 {
-            return named("heartbeat_ms", "must be at most half of `cluster.suspect_after_ms`");
+            return named(
+                "heartbeat_ms",
+                "must be at most half of `cluster.suspect_after_ms`",
+            );
         }
         if self.down_after_ms <= self.suspect_after_ms {
-            return named("down_after_ms", "must be greater than `cluster.suspect_after_ms`");
+            return named(
+                "down_after_ms",
+                "must be greater than `cluster.suspect_after_ms`",
+            );
         }
         if self.down_after_ms > 600_000 {
             return named("down_after_ms", "must be at most 600000");
@@ -270,7 +310,10 @@ fn is_host_port(text: &str) -> bool {
 /// Whether HOST:PORT is loopback, without resolving it.
 fn is_loopback(place: &str) -> bool {
     let host = place.rsplit_once(':').map_or(place, |(host, _)| host);
-    let ip = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
+    let ip = host
+        .trim_start_matches('[')
+        .trim_end_matches(']')
+        .parse::<IpAddr>();
     ip.is_ok_and(|ip| ip.is_loopback()) || host == "localhost"
 }
 
@@ -279,61 +322,177 @@ mod tests {
     use super::*;
 
     fn clustered() -> ClusterConfig {
-        ClusterConfig { listen: Some("127.0.0.1".into()), ..ClusterConfig::default() }
+        ClusterConfig {
+            listen: Some("127.0.0.1".into()),
+            ..ClusterConfig::default()
+        }
     }
 
     #[test]
     fn without_settings_a_node_is_alone_and_the_port_is_4100() {
         assert!(!ClusterConfig::default().is_clustered());
         assert!(clustered().is_clustered() && clustered().check().is_ok());
-        assert_eq!(clustered().listen_address().unwrap().unwrap().to_string(), "127.0.0.1:4100");
-        let other = ClusterConfig { listen: Some("[::1]:7".into()), ..clustered() };
+        assert_eq!(
+            clustered().listen_address().unwrap().unwrap().to_string(),
+            "127.0.0.1:4100"
+        );
+        let other = ClusterConfig {
+            listen: Some("[::1]:7".into()),
+            ..clustered()
+        };
         assert_eq!(other.listen_address().unwrap().unwrap().port(), 7);
     }
 
     #[test]
     fn what_others_tell_is_dialled_only_where_the_configuration_lets_nodes_speak() {
         assert!(clustered().may_dial("127.0.0.1:5") && clustered().may_dial("[::1]:5"));
-        for place in
-            ["10.0.0.1:5", "example.org:5", "localhost.example.org:5", "127.0.0.1", "127.0.0.1:0", ""]
-        {
+        for place in [
+            "10.0.0.1:5",
+            "example.org:5",
+            "localhost.example.org:5",
+            "127.0.0.1",
+            "127.0.0.1:0",
+            "",
+        ] {
             assert!(!clustered().may_dial(place), "{place}");
         }
-        let secured = ClusterConfig { certificate: Some("c".into()), ..clustered() };
+        let secured = ClusterConfig {
+            certificate: Some("c".into()),
+            ..clustered()
+        };
         assert!(secured.may_dial("example.org:5") && !secured.may_dial("a b:5"));
         assert_eq!(clustered().advertised().as_deref(), Some("127.0.0.1:4100"));
-        assert_eq!(ClusterConfig { listen: Some("0.0.0.0".into()), ..clustered() }.advertised(), None);
-        assert_eq!(ClusterConfig { transport: TransportChoice::Redis, ..clustered() }.advertised(), None);
+        assert_eq!(
+            ClusterConfig {
+                listen: Some("0.0.0.0".into()),
+                ..clustered()
+            }
+            .advertised(),
+            None
+        );
+        assert_eq!(
+            ClusterConfig {
+                transport: TransportChoice::Redis,
+                ..clustered()
+            }
+            .advertised(),
+            None
+        );
     }
 
     #[test]
     fn what_cannot_be_used_is_named() {
         let cases: [(ClusterConfig, &str); 13] = [
-            (ClusterConfig { name: "a b".into(), ..clustered() }, "cluster.name"),
-            (ClusterConfig { node: Some(String::new()), ..clustered() }, "cluster.node"),
-            (ClusterConfig { listen: Some("here".into()), ..clustered() }, "cluster.listen"),
-            (ClusterConfig { peers: vec!["a".into()], ..clustered() }, "cluster.peers"),
-            (ClusterConfig { peers: vec!["::1".into()], ..clustered() }, "cluster.peers"),
-            (ClusterConfig { dns: Some("a:0".into()), ..clustered() }, "cluster.dns"),
-            (ClusterConfig { peers: vec!["a:1".into()], listen: None, ..clustered() }, "cluster.listen"),
-            (ClusterConfig { transport: TransportChoice::Redis, ..clustered() }, "cluster.redis_url"),
             (
-                ClusterConfig { redis_url: Some("redis://r".into()), ..ClusterConfig::default() },
+                ClusterConfig {
+                    name: "a b".into(),
+                    ..clustered()
+                },
+                "cluster.name",
+            ),
+            (
+                ClusterConfig {
+                    node: Some(String::new()),
+                    ..clustered()
+                },
+                "cluster.node",
+            ),
+            (
+                ClusterConfig {
+                    listen: Some("here".into()),
+                    ..clustered()
+                },
+                "cluster.listen",
+            ),
+            (
+                ClusterConfig {
+                    peers: vec!["a".into()],
+                    ..clustered()
+                },
+                "cluster.peers",
+            ),
+            (
+                ClusterConfig {
+                    peers: vec!["::1".into()],
+                    ..clustered()
+                },
+                "cluster.peers",
+            ),
+            (
+                ClusterConfig {
+                    dns: Some("a:0".into()),
+                    ..clustered()
+                },
+                "cluster.dns",
+            ),
+            (
+                ClusterConfig {
+                    peers: vec!["a:1".into()],
+                    listen: None,
+                    ..clustered()
+                },
+                "cluster.listen",
+            ),
+            (
+                ClusterConfig {
+                    transport: TransportChoice::Redis,
+                    ..clustered()
+                },
                 "cluster.redis_url",
             ),
-            (ClusterConfig { ca: Some("x".into()), ..clustered() }, "cluster.ca"),
-            (ClusterConfig { listen: Some("0.0.0.0:1".into()), ..clustered() }, "cluster.certificate"),
-            (ClusterConfig { peers: vec!["10.0.0.1:4100".into()], ..clustered() }, "cluster.certificate"),
-            (ClusterConfig { suspect_after_ms: 1_500, ..clustered() }, "cluster.heartbeat_ms"),
+            (
+                ClusterConfig {
+                    redis_url: Some("redis://r".into()),
+                    ..ClusterConfig::default()
+                },
+                "cluster.redis_url",
+            ),
+            (
+                ClusterConfig {
+                    ca: Some("x".into()),
+                    ..clustered()
+                },
+                "cluster.ca",
+            ),
+            (
+                ClusterConfig {
+                    listen: Some("0.0.0.0:1".into()),
+                    ..clustered()
+                },
+                "cluster.certificate",
+            ),
+            (
+                ClusterConfig {
+                    peers: vec!["10.0.0.1:4100".into()],
+                    ..clustered()
+                },
+                "cluster.certificate",
+            ),
+            (
+                ClusterConfig {
+                    suspect_after_ms: 1_500,
+                    ..clustered()
+                },
+                "cluster.heartbeat_ms",
+            ),
         ];
         for (config, name) in cases {
             let error = config.check().unwrap_err();
-            assert!(error.0.starts_with(name), "{error} does not begin with {name}");
+            assert!(
+                error.0.starts_with(name),
+                "{error} does not begin with {name}"
+            );
         }
-        let allowed =
-            ClusterConfig { listen: Some("0.0.0.0:1".into()), allow_plaintext: true, ..clustered() };
+        let allowed = ClusterConfig {
+            listen: Some("0.0.0.0:1".into()),
+            allow_plaintext: true,
+            ..clustered()
+        };
         assert_eq!(allowed.check(), Ok(()));
-        let local = ClusterConfig { peers: vec!["localhost:1".into(), "[::1]:2".into()], ..clustered() };
+        let local = ClusterConfig {
+            peers: vec!["localhost:1".into(), "[::1]:2".into()],
+            ..clustered()
+        };
         assert_eq!(local.check(), Ok(()));
     }
 
@@ -343,11 +502,17 @@ mod tests {
             ("redis://r:6379", "redis://r:6379"),
             ("redis://:hush@r:6379/1", "redis://…@r:6379/1"),
             ("rediss://user:hu%40sh@hush@[::1]", "rediss://…@[::1]"),
-            ("redis+unix:///run/r.sock?user=u&pass=hush", "redis+unix:///run/r.sock"),
+            (
+                "redis+unix:///run/r.sock?user=u&pass=hush",
+                "redis+unix:///run/r.sock",
+            ),
             ("hush", "…"),
         ];
         for (url, shown) in urls {
-            let config = ClusterConfig { redis_url: Some(url.into()), ..clustered() };
+            let config = ClusterConfig {
+                redis_url: Some(url.into()),
+                ..clustered()
+            };
             let all = format!("{config:?} {}", toml::to_string(&config).unwrap());
             assert!(!all.contains("hush") && all.contains(shown), "{all}");
             assert_eq!(config.redis_url.unwrap().reveal(), url);

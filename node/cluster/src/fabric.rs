@@ -19,7 +19,9 @@ use parking_lot::Mutex;
 use ractor::message::{BoxedDowncastErr, SerializedMessage};
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, Message, SupervisionEvent};
 use ractor_cluster::node::{NodeConnectionMode, NodeServerSessionInformation};
-use ractor_cluster::{IncomingEncryptionMode, NodeEventSubscription, NodeServer, NodeServerMessage};
+use ractor_cluster::{
+    IncomingEncryptionMode, NodeEventSubscription, NodeServer, NodeServerMessage,
+};
 use tokio_util::sync::CancellationToken;
 
 use super::stream::{Io, Line};
@@ -61,7 +63,9 @@ impl Connection {
 
     /// Queues a frame; `false` if the connection is not open. Only the session's window bounds this queue.
     pub fn send(&self, frame: &Bytes) -> bool {
-        let Some(relay) = self.relay.lock().clone() else { return false };
+        let Some(relay) = self.relay.lock().clone() else {
+            return false;
+        };
         let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + frame.len());
         bytes.put_u64(self.id);
         bytes.put_slice(frame);
@@ -107,7 +111,11 @@ fn node_name(key: &NodeKey) -> String {
 
 impl Fabric {
     /// Starts ractor_cluster and the relay.
-    pub async fn start(me: &NodeKey, cluster: &str, watcher: Arc<dyn Watcher>) -> Result<Self, RunError> {
+    pub async fn start(
+        me: &NodeKey,
+        cluster: &str,
+        watcher: Arc<dyn Watcher>,
+    ) -> Result<Self, RunError> {
         let name = node_name(me);
         let server = NodeServer::new(
             0,
@@ -121,9 +129,19 @@ impl Fabric {
         // Only authenticated nodes send frames, each within its own `limits.cluster_message_bytes_max`.
         .with_max_inbound_frame_size(u32::MAX.into())
         .with_listen_addr(IpAddr::V4(Ipv4Addr::LOCALHOST));
-        let connections =
-            Arc::new(Connections { by_id: Mutex::new(HashMap::new()), watcher, me: me.clone() });
-        let (relay, relay_ends) = Actor::spawn(None, Relay { connections: connections.clone() }, ()).await?;
+        let connections = Arc::new(Connections {
+            by_id: Mutex::new(HashMap::new()),
+            watcher,
+            me: me.clone(),
+        });
+        let (relay, relay_ends) = Actor::spawn(
+            None,
+            Relay {
+                connections: connections.clone(),
+            },
+            (),
+        )
+        .await?;
         ractor::pg::join(RELAY_GROUP.to_owned(), vec![relay.get_cell()]);
         let (server, server_ends) = Actor::spawn(None, server, ()).await?;
         let watched = connections.clone();
@@ -133,16 +151,27 @@ impl Fabric {
             watched.watcher.failed();
         });
         let subscription = Box::new(Events(connections.clone()));
-        server.cast(NodeServerMessage::SubscribeToEvents { id: "muster".to_owned(), subscription })?;
-        Ok(Self { server, connections })
+        server.cast(NodeServerMessage::SubscribeToEvents {
+            id: "muster".to_owned(),
+            subscription,
+        })?;
+        Ok(Self {
+            server,
+            connections,
+        })
     }
 
     /// Opens a connection over `io`. The watcher gets the outcome, and always a final `closed`.
     pub fn open(&self, connection: &Arc<Connection>, io: Io, was_accepted: bool) {
-        self.connections.by_id.lock().insert(connection.id, connection.clone());
+        self.connections
+            .by_id
+            .lock()
+            .insert(connection.id, connection.clone());
         let line = Line::new(io, label(connection.id), connection.cut.clone());
-        let message =
-            NodeServerMessage::ConnectionOpenedExternal { stream: Box::new(line), is_server: was_accepted };
+        let message = NodeServerMessage::ConnectionOpenedExternal {
+            stream: Box::new(line),
+            is_server: was_accepted,
+        };
         if self.server.cast(message).is_err() {
             self.connections.close(connection.id);
         }
@@ -151,11 +180,14 @@ impl Fabric {
 
 impl Connections {
     fn open(&self, session: &NodeServerSessionInformation) {
-        let Some(connection) = id_of(&session.peer_addr).and_then(|id| self.get(id)) else { return };
+        let Some(connection) = id_of(&session.peer_addr).and_then(|id| self.get(id)) else {
+            return;
+        };
         let expected = node_name(&connection.peer);
         let claimed = session.peer_name.as_ref().map(|name| name.name.as_str());
         let relay = remote_relay(session.node_id);
-        let is_expected = claimed.is_some_and(|name| name.split('@').next() == Some(expected.as_str()));
+        let is_expected =
+            claimed.is_some_and(|name| name.split('@').next() == Some(expected.as_str()));
         match relay {
             Some(relay) if is_expected && connection.peer != self.me => {
                 *connection.relay.lock() = Some(relay);
@@ -174,7 +206,9 @@ impl Connections {
     }
 
     fn close(&self, id: u64) {
-        let Some(connection) = self.by_id.lock().remove(&id) else { return };
+        let Some(connection) = self.by_id.lock().remove(&id) else {
+            return;
+        };
         connection.relay.lock().take();
         connection.cut.cancel();
         connection.gone.cancel();
@@ -185,8 +219,12 @@ impl Connections {
 /// The relay of the node at the other end of a session.
 fn remote_relay(session: u64) -> Option<ActorRef<RelayFrame>> {
     let members = ractor::pg::get_members(&RELAY_GROUP.to_owned());
-    let is_there = |id: ActorId| matches!(id, ActorId::Remote { node_id, .. } if node_id == session);
-    members.into_iter().find(|cell| is_there(cell.get_id())).map(ActorRef::from)
+    let is_there =
+        |id: ActorId| matches!(id, ActorId::Remote { node_id, .. } if node_id == session);
+    members
+        .into_iter()
+        .find(|cell| is_there(cell.get_id()))
+        .map(ActorRef::from)
 }
 
 struct Events(Arc<Connections>);
@@ -216,7 +254,11 @@ impl Message for RelayFrame {
     }
 
     fn serialize(self) -> Result<SerializedMessage, BoxedDowncastErr> {
-        Ok(SerializedMessage::Cast { variant: String::new(), args: self.0.into(), metadata: None })
+        Ok(SerializedMessage::Cast {
+            variant: String::new(),
+            args: self.0.into(),
+            metadata: None,
+        })
     }
 
     /// Malformed input becomes an empty frame, so that a peer cannot crash the relay.
@@ -249,7 +291,8 @@ impl Actor for Relay {
     ) -> Result<(), ActorProcessingErr> {
         if bytes.len() > PREFIX_BYTES {
             let connection = self.connections.get(bytes.get_u64());
-            if let Some(connection) = connection.filter(|connection| !connection.cut.is_cancelled()) {
+            if let Some(connection) = connection.filter(|connection| !connection.cut.is_cancelled())
+            {
                 self.connections.watcher.frame(&connection, bytes);
             }
         }

@@ -46,7 +46,10 @@ pub fn identity(config: &ClusterConfig, environment: &Environment) -> Result<Nod
              to a name of 1 to 128 letters, digits, '.', '-' or '_'"
         )));
     }
-    Ok(NodeKey { name: name.into(), incarnation: environment.now().unix_ms_unsigned() })
+    Ok(NodeKey {
+        name: name.into(),
+        incarnation: environment.now().unix_ms_unsigned(),
+    })
 }
 
 /// Binds the cluster listener. No peer is accepted until the cluster is started through its port. `secret` is the
@@ -63,7 +66,9 @@ pub async fn open(
 ) -> Result<Arc<Nodes>, RunError> {
     let me = identity(config, environment)?;
     let tls = load_certificates(config)?;
-    let address = config.listen_address()?.filter(|_| config.transport == TransportChoice::Auto);
+    let address = config
+        .listen_address()?
+        .filter(|_| config.transport == TransportChoice::Auto);
     let listener = match address {
         Some(address) => Some(
             bind(&address.to_string())
@@ -96,7 +101,11 @@ pub async fn open(
             fallback.start(Arc::new(nodes.clone()));
         }
         if let Some(listener) = listener {
-            nodes.tasks.spawn(links::connections::listen(nodes.clone(), listener, tls.clone()));
+            nodes.tasks.spawn(links::connections::listen(
+                nodes.clone(),
+                listener,
+                tls.clone(),
+            ));
             nodes.tasks.spawn(Dialler::new(nodes.clone(), tls).run());
         }
         nodes.tasks.spawn(nodes.clone().run_ticks());

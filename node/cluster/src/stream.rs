@@ -31,8 +31,14 @@ impl ClusterBidiStream for Line {
     fn split(self: Box<Self>) -> (BoxRead, BoxWrite) {
         let (reader, writer) = tokio::io::split(self.io);
         let half = |cut: CancellationToken| Box::pin(cut.cancelled_owned());
-        let reader = Half { inner: reader, cut: half(self.cut.clone()) };
-        let writer = Half { inner: writer, cut: half(self.cut) };
+        let reader = Half {
+            inner: reader,
+            cut: half(self.cut.clone()),
+        };
+        let writer = Half {
+            inner: writer,
+            cut: half(self.cut),
+        };
         (Box::new(reader), Box::new(writer))
     }
 

@@ -36,13 +36,16 @@ pub type Certificates = Reloading<Tls>;
 
 /// Like [`Tls::load`], and also follows changes of the files.
 pub fn load_certificates(config: &ClusterConfig) -> Result<Option<Arc<Certificates>>, ConfigError> {
-    let (Some(ca), Some(certificate), Some(key)) = (&config.ca, &config.certificate, &config.key) else {
+    let (Some(ca), Some(certificate), Some(key)) = (&config.ca, &config.certificate, &config.key)
+    else {
         return Ok(None);
     };
     let files = vec![ca.clone(), certificate.clone(), key.clone()];
     let config = config.clone();
     let loaded = Reloading::new("the cluster certificates", files, move || {
-        Tls::load(&config).map_err(|error| error.0)?.ok_or_else(|| "no certificate is configured".to_owned())
+        Tls::load(&config)
+            .map_err(|error| error.0)?
+            .ok_or_else(|| "no certificate is configured".to_owned())
     });
     Ok(Some(Arc::new(loaded.map_err(ConfigError)?)))
 }
@@ -50,16 +53,21 @@ pub fn load_certificates(config: &ClusterConfig) -> Result<Option<Arc<Certificat
 impl Tls {
     /// Loads the certificates, if configured. Fails if a file is unreadable or the key does not match.
     pub fn load(config: &ClusterConfig) -> Result<Option<Self>, ConfigError> {
-        let (Some(ca), Some(certificate), Some(key)) = (&config.ca, &config.certificate, &config.key) else {
+        let (Some(ca), Some(certificate), Some(key)) =
+            (&config.ca, &config.certificate, &config.key)
+        else {
             return Ok(None);
         };
-        let failed = |what: &Path, error: String| ConfigError(format!("{}: {error}", what.display()));
+        let failed =
+            |what: &Path, error: String| ConfigError(format!("{}: {error}", what.display()));
         let roots = Arc::new(trusted(ca).map_err(ConfigError)?);
         let chain = certificates(certificate).map_err(ConfigError)?;
-        let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| failed(key, error.to_string()))?;
+        let secret =
+            PrivateKeyDer::from_pem_file(key).map_err(|error| failed(key, error.to_string()))?;
         let server = server(roots.clone(), chain.clone(), secret.clone_key());
         let server = server.map_err(|error| failed(certificate, error.to_string()))?;
-        let client = client(roots, chain, secret).map_err(|error| failed(certificate, error.to_string()))?;
+        let client =
+            client(roots, chain, secret).map_err(|error| failed(certificate, error.to_string()))?;
         Ok(Some(Self {
             acceptor: TlsAcceptor::from(Arc::new(server)),
             connector: TlsConnector::from(Arc::new(client)),
@@ -84,7 +92,8 @@ fn client(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<ClientConfig, RunError> {
-    let signatures = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider()).build()?;
+    let signatures =
+        WebPkiServerVerifier::builder_with_provider(roots.clone(), provider()).build()?;
     Ok(ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
@@ -126,7 +135,8 @@ impl ServerCertVerifier for SignedByCluster {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.signatures.verify_tls12_signature(message, certificate, signed)
+        self.signatures
+            .verify_tls12_signature(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -135,7 +145,8 @@ impl ServerCertVerifier for SignedByCluster {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.signatures.verify_tls13_signature(message, certificate, signed)
+        self.signatures
+            .verify_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -145,8 +156,13 @@ impl ServerCertVerifier for SignedByCluster {
 
 /// Whether a certificate is valid for this node name.
 pub fn is_valid_for_node(certificate: &CertificateDer<'_>, node: &str) -> bool {
-    let Ok(certificate) = webpki::EndEntityCert::try_from(certificate) else { return false };
-    let mut nodes = certificate.valid_uri_names().filter_map(|uri| uri.strip_prefix(NODE_URI)).peekable();
+    let Ok(certificate) = webpki::EndEntityCert::try_from(certificate) else {
+        return false;
+    };
+    let mut nodes = certificate
+        .valid_uri_names()
+        .filter_map(|uri| uri.strip_prefix(NODE_URI))
+        .peekable();
     nodes.peek().is_none() || nodes.any(|name| name == node)
 }
 

@@ -32,7 +32,11 @@ pub trait Handler: Send + Sync {
     fn limits(&self) -> &Limits;
 
     /// `cut` aborts the connection, or in HTTP/2 only this request.
-    fn answer(self: Arc<Self>, request: Request<Incoming>, cut: Arc<ConnectionAbort>) -> ResponseFuture;
+    fn answer(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        cut: Arc<ConnectionAbort>,
+    ) -> ResponseFuture;
 
     fn note_failed_handshake(&self) {}
 }
@@ -63,7 +67,8 @@ impl Connection {
 
     async fn over_tls(self, stream: Stream, acceptor: TlsAcceptor) {
         let timeout = Duration::from_millis(self.handler.limits().handshake_timeout_ms);
-        let Ok(Ok(stream)) = Box::pin(tokio::time::timeout(timeout, acceptor.accept(stream))).await else {
+        let Ok(Ok(stream)) = Box::pin(tokio::time::timeout(timeout, acceptor.accept(stream))).await
+        else {
             return self.handler.note_failed_handshake();
         };
         if stream.get_ref().1.alpn_protocol() == Some(HTTP2) {
@@ -74,10 +79,21 @@ impl Connection {
     }
 
     /// Also returns the activity tracker that the stream shares with its requests.
-    fn with_write_timeout<S>(&self, stream: S) -> (TokioIo<WriteTimeoutStream<S>>, Arc<ConnectionActivity>) {
+    fn with_write_timeout<S>(
+        &self,
+        stream: S,
+    ) -> (TokioIo<WriteTimeoutStream<S>>, Arc<ConnectionActivity>) {
         let timeout = Duration::from_millis(self.handler.limits().reader_stall_timeout_ms);
         let activity = Arc::<ConnectionActivity>::default();
-        (TokioIo::new(WriteTimeoutStream::new(stream, timeout, self.cut.clone(), activity.clone())), activity)
+        (
+            TokioIo::new(WriteTimeoutStream::new(
+                stream,
+                timeout,
+                self.cut.clone(),
+                activity.clone(),
+            )),
+            activity,
+        )
     }
 
     fn http1(self, stream: impl Duplex + 'static) -> BoxFuture<'static, ()> {
@@ -95,10 +111,20 @@ impl Connection {
         let service = service_fn(move |request: Request<Incoming>| {
             let in_work = activity.begin(!request.body().is_end_stream());
             let answered = handler.clone().answer(request, connection_cut.clone());
-            async move { answered.await.map(|response| response.map(|body| in_work.until_sent(body))) }
+            async move {
+                answered
+                    .await
+                    .map(|response| response.map(|body| in_work.until_sent(body)))
+            }
         });
         let connection = builder.serve_connection(stream, service).with_upgrades();
-        drive(connection, |connection| connection.graceful_shutdown(), cut, stop, read_timeout)
+        drive(
+            connection,
+            |connection| connection.graceful_shutdown(),
+            cut,
+            stop,
+            read_timeout,
+        )
     }
 
     fn http2(self, stream: impl Duplex + 'static) -> BoxFuture<'static, ()> {
@@ -120,12 +146,24 @@ impl Connection {
                     Ok(request) => handler.answer(request, cut).await?,
                     Err(status) => empty(status),
                 };
-                let response = if is_head { http2::head_alone(response) } else { response };
-                Ok::<_, Unanswered>(response.map(|body| in_work.until_sent(answering.portions(body))))
+                let response = if is_head {
+                    http2::head_alone(response)
+                } else {
+                    response
+                };
+                Ok::<_, Unanswered>(
+                    response.map(|body| in_work.until_sent(answering.portions(body))),
+                )
             }
         });
         let connection = builder.serve_connection(stream, service);
-        drive(connection, |connection| connection.graceful_shutdown(), cut, stop, read_timeout)
+        drive(
+            connection,
+            |connection| connection.graceful_shutdown(),
+            cut,
+            stop,
+            read_timeout,
+        )
     }
 }
 

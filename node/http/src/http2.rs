@@ -53,7 +53,12 @@ pub fn builder(limits: &Limits, tasks: Tasks) -> http2::Builder<Tasks> {
 /// Rewrites a request to its HTTP/1.1 form, with the host in the header. The error is the status to answer with.
 pub fn received<B>(mut request: Request<B>, limits: &Limits) -> Result<Request<B>, StatusCode> {
     // HTTP/2 clients send each cookie as a header of its own.
-    let cookies: Vec<_> = request.headers().get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+    let cookies: Vec<_> = request
+        .headers()
+        .get_all(COOKIE)
+        .iter()
+        .map(HeaderValue::as_bytes)
+        .collect();
     if cookies.len() > 1
         && let Ok(joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
     {
@@ -65,7 +70,10 @@ pub fn received<B>(mut request: Request<B>, limits: &Limits) -> Result<Request<B
     let Some(target) = request.uri().path_and_query().cloned() else {
         return Err(StatusCode::BAD_REQUEST);
     };
-    let authority = request.uri().authority().and_then(|name| HeaderValue::from_str(name.as_str()).ok());
+    let authority = request
+        .uri()
+        .authority()
+        .and_then(|name| HeaderValue::from_str(name.as_str()).ok());
     if let Some(authority) = authority {
         request.headers_mut().insert(HOST, authority);
     }
@@ -78,7 +86,9 @@ pub fn received<B>(mut request: Request<B>, limits: &Limits) -> Result<Request<B
 pub fn head_alone(response: Response<Body>) -> Response<Body> {
     let (mut head, body) = response.into_parts();
     if let Some(bytes) = body.size_hint().exact().filter(|bytes| *bytes > 0) {
-        head.headers.entry(CONTENT_LENGTH).or_insert_with(|| HeaderValue::from(bytes));
+        head.headers
+            .entry(CONTENT_LENGTH)
+            .or_insert_with(|| HeaderValue::from(bytes));
     }
     Response::from_parts(head, Body::empty())
 }
@@ -124,7 +134,10 @@ impl Tasks {
     #[must_use]
     pub fn new(limits: &Limits) -> Self {
         let timeout = Duration::from_millis(limits.reader_stall_timeout_ms);
-        Self { next: Arc::default(), timeout }
+        Self {
+            next: Arc::default(),
+            timeout,
+        }
     }
 
     /// Associates this request with the next spawned task. This relies on the connection calling the service
@@ -132,7 +145,10 @@ impl Tasks {
     #[must_use]
     pub fn announce(&self, cut: Arc<ConnectionAbort>) -> Answering {
         let taking = Arc::<WriteProgress>::default();
-        *self.next.lock() = Some(Next { cut, taking: taking.clone() });
+        *self.next.lock() = Some(Next {
+            cut,
+            taking: taking.clone(),
+        });
         Answering(taking)
     }
 }
@@ -167,7 +183,11 @@ impl Answering {
         if body.is_end_stream() {
             body
         } else {
-            Body::new(Portions { body, rest: Bytes::new(), taking: self.0 })
+            Body::new(Portions {
+                body,
+                rest: Bytes::new(),
+                taking: self.0,
+            })
         }
     }
 }
@@ -229,14 +249,19 @@ mod tests {
         let text: Vec<u8> = (0..100_000_u32).map(|n| n.to_le_bytes()[0]).collect();
         let tasks = Tasks::new(&Limits::default());
         let cut = Arc::new(ConnectionAbort::new(Default::default()));
-        let mut body = tasks.announce(cut.clone()).portions(Body::from(text.clone()));
+        let mut body = tasks
+            .announce(cut.clone())
+            .portions(Body::from(text.clone()));
         assert_eq!(body.size_hint().exact(), Some(100_000));
         let mut read = Vec::new();
         while let Some(frame) = body.frame().await {
             let data = frame.unwrap().into_data().unwrap();
             assert!(data.len() <= PORTION_BYTES);
             read.extend(data);
-            assert_eq!(body.size_hint().exact(), Some((100_000 - read.len()) as u64));
+            assert_eq!(
+                body.size_hint().exact(),
+                Some((100_000 - read.len()) as u64)
+            );
         }
         assert!(read == text);
         assert!(tasks.announce(cut).portions(Body::empty()).is_end_stream());
@@ -247,17 +272,35 @@ mod tests {
         let answer = head_alone(Response::new(Body::from("four")));
         assert_eq!(answer.headers()[CONTENT_LENGTH], "4");
         assert!(answer.body().is_end_stream());
-        assert_eq!(head_alone(Response::new(Body::empty())).headers().get(CONTENT_LENGTH), None);
+        assert_eq!(
+            head_alone(Response::new(Body::empty()))
+                .headers()
+                .get(CONTENT_LENGTH),
+            None
+        );
     }
 
     #[test]
     fn a_request_looks_like_one_of_http_1() {
-        let request = Request::get("https://muster.example/a?b=c").body(()).unwrap();
+        let request = Request::get("https://muster.example/a?b=c")
+            .body(())
+            .unwrap();
         let request = received(request, &Limits::default()).unwrap();
         assert_eq!(request.uri(), "/a?b=c");
         assert_eq!(request.headers()[HOST], "muster.example");
-        let many = Request::get("/").header("a", "b").header("c", "d").body(()).unwrap();
-        let refused = received(many, &Limits { http_headers_max: 1, ..Limits::default() }).unwrap_err();
+        let many = Request::get("/")
+            .header("a", "b")
+            .header("c", "d")
+            .body(())
+            .unwrap();
+        let refused = received(
+            many,
+            &Limits {
+                http_headers_max: 1,
+                ..Limits::default()
+            },
+        )
+        .unwrap_err();
         assert_eq!(refused, StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
     }
 }

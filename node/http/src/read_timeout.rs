@@ -38,7 +38,8 @@ enum Phase {
 
 impl ConnectionActivity {
     pub fn heard(&self) {
-        if self.in_work.load(Ordering::Relaxed) == 0 && !self.has_head.swap(true, Ordering::Relaxed) {
+        if self.in_work.load(Ordering::Relaxed) == 0 && !self.has_head.swap(true, Ordering::Relaxed)
+        {
             self.version.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -117,7 +118,15 @@ impl ReadTimeout {
         let head = Duration::from_millis(limits.handshake_timeout_ms);
         let idle = Duration::from_millis(limits.http_idle_timeout_ms);
         let sleep = Box::pin(tokio::time::sleep(head));
-        Self { activity, head, idle, has_plain_heads, version: None, phase: Phase::Head, sleep }
+        Self {
+            activity,
+            head,
+            idle,
+            has_plain_heads,
+            version: None,
+            phase: Phase::Head,
+            sleep,
+        }
     }
 }
 
@@ -130,7 +139,8 @@ impl Future for ReadTimeout {
             if self.version != Some(version) {
                 let phase = match self.activity.phase() {
                     Phase::Head
-                        if !self.has_plain_heads && self.activity.has_begun.load(Ordering::Relaxed) =>
+                        if !self.has_plain_heads
+                            && self.activity.has_begun.load(Ordering::Relaxed) =>
                     {
                         Phase::Idle
                     }
@@ -138,9 +148,15 @@ impl Future for ReadTimeout {
                 };
                 // More bytes of the same head do not restart its timeout.
                 if self.version.is_none() || phase != self.phase || phase != Phase::Head {
-                    let timeout = if phase == Phase::Head { self.head } else { self.idle };
+                    let timeout = if phase == Phase::Head {
+                        self.head
+                    } else {
+                        self.idle
+                    };
                     // Moving a timer to a later time takes no lock, unlike replacing it.
-                    self.sleep.as_mut().reset(tokio::time::sleep(timeout).deadline());
+                    self.sleep
+                        .as_mut()
+                        .reset(tokio::time::sleep(timeout).deadline());
                 }
                 (self.version, self.phase) = (Some(version), phase);
             }
@@ -160,7 +176,11 @@ mod tests {
     use super::*;
 
     fn limits() -> Limits {
-        Limits { handshake_timeout_ms: 1_000, http_idle_timeout_ms: 7_000, ..Limits::default() }
+        Limits {
+            handshake_timeout_ms: 1_000,
+            http_idle_timeout_ms: 7_000,
+            ..Limits::default()
+        }
     }
 
     /// After how many tenths of a second a connection is given up, and why.

@@ -26,14 +26,21 @@ impl Listener {
             deprecated,
             reason = "for types that can close their descriptor early, which this one cannot"
         )]
-        AsyncFd::with_interest(mio::net::TcpListener::from_std(socket), Interest::READABLE).map(Self)
+        AsyncFd::with_interest(mio::net::TcpListener::from_std(socket), Interest::READABLE)
+            .map(Self)
     }
 
     /// Waits for the next connection. Cancel safe.
     pub async fn accept(&self) -> (Stream, SocketAddr) {
         loop {
-            match self.0.async_io(Interest::READABLE, mio::net::TcpListener::accept).await {
-                Ok((tcp, from)) => return (Stream(State::Unregistered(tcp.into(), Reads::None)), from),
+            match self
+                .0
+                .async_io(Interest::READABLE, mio::net::TcpListener::accept)
+                .await
+            {
+                Ok((tcp, from)) => {
+                    return (Stream(State::Unregistered(tcp.into(), Reads::None)), from);
+                }
                 Err(error) => tracing::warn!(%error, "cannot accept a connection"),
             }
             tokio::time::sleep(RETRY_AFTER).await;
@@ -83,10 +90,18 @@ impl Stream {
     }
 
     /// Tries a call on an unregistered socket. `None` if it is registered, or has to be because the call would block.
-    fn attempt<T>(&self, call: impl FnOnce(&std::net::TcpStream) -> io::Result<T>) -> Option<io::Result<T>> {
-        let State::Unregistered(tcp, _) = &self.0 else { return None };
-        Some(call(tcp))
-            .filter(|done| !done.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock))
+    fn attempt<T>(
+        &self,
+        call: impl FnOnce(&std::net::TcpStream) -> io::Result<T>,
+    ) -> Option<io::Result<T>> {
+        let State::Unregistered(tcp, _) = &self.0 else {
+            return None;
+        };
+        Some(call(tcp)).filter(|done| {
+            !done
+                .as_ref()
+                .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+        })
     }
 }
 
@@ -167,7 +182,9 @@ mod tests {
     /// An accepted connection whose peer has sent `first`.
     async fn accepted(first: &[u8]) -> (Stream, tokio::net::TcpStream) {
         let socket = muster_platform::net::bind("127.0.0.1:0").unwrap();
-        let mut peer = tokio::net::TcpStream::connect(socket.local_addr().unwrap()).await.unwrap();
+        let mut peer = tokio::net::TcpStream::connect(socket.local_addr().unwrap())
+            .await
+            .unwrap();
         peer.write_all(first).await.unwrap();
         (Listener::new(socket).unwrap().accept().await.0, peer)
     }
@@ -208,7 +225,9 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 peer.write_all(b"late").await.unwrap();
             };
-            tokio::join!(stream.read_to_string(&mut text), later).0.unwrap();
+            tokio::join!(stream.read_to_string(&mut text), later)
+                .0
+                .unwrap();
             assert_eq!(text, format!("{first}late"));
         }
     }
@@ -221,7 +240,9 @@ mod tests {
             stream.write_all(&sent).await.unwrap();
             stream.shutdown().await.unwrap();
         };
-        tokio::join!(write, peer.read_to_end(&mut received)).1.unwrap();
+        tokio::join!(write, peer.read_to_end(&mut received))
+            .1
+            .unwrap();
         assert!(received == sent && matches!(stream.0, State::Registered(_)));
     }
 }

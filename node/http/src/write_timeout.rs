@@ -31,7 +31,11 @@ pub struct ConnectionAbort {
 impl ConnectionAbort {
     #[must_use]
     pub fn new(stalled: Counter) -> Self {
-        Self { token: CancellationToken::new(), stalled, is_counted: AtomicBool::new(false) }
+        Self {
+            token: CancellationToken::new(),
+            stalled,
+            is_counted: AtomicBool::new(false),
+        }
     }
 
     /// Aborts one request of an HTTP/2 connection, and counts its stall as the connection would.
@@ -83,7 +87,14 @@ impl<S> WriteTimeoutStream<S> {
         cut: Arc<ConnectionAbort>,
         activity: Arc<ConnectionActivity>,
     ) -> Self {
-        Self { stream, timeout, cut, activity, waits: None, lingers: None }
+        Self {
+            stream,
+            timeout,
+            cut,
+            activity,
+            waits: None,
+            lingers: None,
+        }
     }
 
     pub fn into_inner(self) -> S {
@@ -100,7 +111,9 @@ impl<S> WriteTimeoutStream<S> {
             return written;
         }
         let timeout = self.timeout;
-        let waits = self.waits.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
+        let waits = self
+            .waits
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
         ready!(waits.as_mut().poll(context));
         self.cut.stalled();
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
@@ -125,7 +138,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<S> {
 impl<S: AsyncRead + Unpin> WriteTimeoutStream<S> {
     /// Discards input until the peer closes its side or [`LINGER`] expires.
     fn poll_linger(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let lingers = self.lingers.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
+        let lingers = self
+            .lingers
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
         let mut bytes = [0; 4_096];
         while lingers.as_mut().poll(context).is_pending() {
             let mut buffer = ReadBuf::new(&mut bytes);
@@ -189,7 +204,12 @@ mod tests {
         let (near, mut far) = duplex(10);
         let stalled = Counter::default();
         let cut = Arc::new(ConnectionAbort::new(stalled.clone()));
-        let mut near = WriteTimeoutStream::new(near, Duration::from_millis(300), cut.clone(), Arc::default());
+        let mut near = WriteTimeoutStream::new(
+            near,
+            Duration::from_millis(300),
+            cut.clone(),
+            Arc::default(),
+        );
         let slow = tokio::spawn(async move {
             for _ in 0..8 {
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -201,7 +221,10 @@ mod tests {
         let _far = slow.await.unwrap();
         near.write_all(&[0; 10]).await.unwrap();
         assert_eq!((stalled.get(), cut.is_done()), (0, false));
-        assert_eq!(near.write_all(&[0; 10]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(
+            near.write_all(&[0; 10]).await.unwrap_err().kind(),
+            io::ErrorKind::TimedOut
+        );
         assert_eq!((stalled.get(), cut.is_done()), (1, true));
         cut.stalled();
         assert_eq!(stalled.get(), 1, "counted once, whoever finds it too");

@@ -5,7 +5,11 @@
 pub fn system_load() -> f64 {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let said = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let load: f64 = said.split(' ').next().and_then(|load| load.parse().ok()).unwrap_or(0.0);
+    let load: f64 = said
+        .split(' ')
+        .next()
+        .and_then(|load| load.parse().ok())
+        .unwrap_or(0.0);
     #[allow(clippy::cast_precision_loss, reason = "processors are few")]
     let per_processor = load / processors as f64;
     per_processor

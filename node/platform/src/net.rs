@@ -41,5 +41,8 @@ pub fn bind(address: &str) -> std::io::Result<TcpListener> {
 /// This machine's name.
 #[must_use]
 pub fn hostname() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
+    rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned()
 }

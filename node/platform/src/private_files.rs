@@ -12,12 +12,22 @@ const STICKY: u32 = 0o1000;
 
 /// Opens or creates a file for writing, without truncating it.
 pub fn open(path: &Path) -> Result<File> {
-    OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)
+    OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(path)
 }
 
 /// Writes a new file; fails if it exists.
 pub fn write_new(path: &Path, bytes: &[u8]) -> Result<()> {
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?;
     file.write_all(bytes)?;
     file.sync_all()
 }
@@ -40,9 +50,10 @@ pub fn protect(path: &Path) -> Result<()> {
     if changed.is_ok() && mode(path)? & OTHERS == 0 {
         return Ok(());
     }
-    let why = changed
-        .err()
-        .map_or_else(|| "the file system does not support permissions".to_owned(), |error| error.to_string());
+    let why = changed.err().map_or_else(
+        || "the file system does not support permissions".to_owned(),
+        |error| error.to_string(),
+    );
     let name = path.display();
     Err(Error::new(
         ErrorKind::PermissionDenied,
@@ -76,7 +87,9 @@ pub fn close_folder(path: &Path) -> Result<bool> {
             entry.file_type().is_ok_and(|kind| kind.is_dir()) && entry.file_name() != "lost+found"
         })
     });
-    Ok(is_own && !holds_folders && std::fs::set_permissions(path, Permissions::from_mode(0o700)).is_ok())
+    Ok(is_own
+        && !holds_folders
+        && std::fs::set_permissions(path, Permissions::from_mode(0o700)).is_ok())
 }
 
 #[cfg(test)]
@@ -103,7 +116,10 @@ mod tests {
         assert!(!close_folder(&shared).unwrap(), "one like /tmp");
         assert_eq!(mode(&shared), 0o1777);
         std::fs::set_permissions(folder.path(), Permissions::from_mode(0o755)).unwrap();
-        assert!(!close_folder(folder.path()).unwrap(), "one like somebody's home");
+        assert!(
+            !close_folder(folder.path()).unwrap(),
+            "one like somebody's home"
+        );
         assert_eq!(mode(folder.path()), 0o755);
     }
 
@@ -113,16 +129,25 @@ mod tests {
         let path = folder.path().join("file");
         write_new(&path, b"secret").unwrap();
         assert_eq!(mode(&path), 0o600);
-        assert_eq!(write_new(&path, b"other").unwrap_err().kind(), ErrorKind::AlreadyExists);
+        assert_eq!(
+            write_new(&path, b"other").unwrap_err().kind(),
+            ErrorKind::AlreadyExists
+        );
         std::fs::set_permissions(&path, Permissions::from_mode(0o664)).unwrap();
         protect(&path).unwrap();
         assert_eq!(mode(&path), 0o600);
         drop(open(&path).unwrap());
-        assert_eq!(std::fs::read(&path).unwrap(), b"secret", "what it holds stays");
+        assert_eq!(
+            std::fs::read(&path).unwrap(),
+            b"secret",
+            "what it holds stays"
+        );
         drop(open(&folder.path().join("new")).unwrap());
         assert_eq!(mode(&folder.path().join("new")), 0o600);
         // Even root cannot change the permissions of the kernel's files.
-        let error = protect(Path::new("/proc/self/mounts")).unwrap_err().to_string();
+        let error = protect(Path::new("/proc/self/mounts"))
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("chmod 600"), "{error}");
     }
 }

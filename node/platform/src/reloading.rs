@@ -29,7 +29,9 @@ struct State<T> {
 /// This follows symbolic links, which Kubernetes and Certbot replace instead of the files.
 fn stamps(files: &[PathBuf]) -> Vec<Stamp> {
     let found = files.iter().map(|file| file.metadata().ok());
-    found.map(|file| file.map(|file| (file.ino(), file.size(), file.ctime(), file.ctime_nsec()))).collect()
+    found
+        .map(|file| file.map(|file| (file.ino(), file.size(), file.ctime(), file.ctime_nsec())))
+        .collect()
 }
 
 impl<T: Clone> Reloading<T> {
@@ -43,8 +45,17 @@ impl<T: Clone> Reloading<T> {
         load: impl Fn() -> Result<T, String> + Send + Sync + 'static,
     ) -> Result<Self, String> {
         let loaded = stamps(&files);
-        let state = Mutex::new(State { value: load()?, loaded, failed: Vec::new() });
-        Ok(Self { name, files, load: Box::new(load), state })
+        let state = Mutex::new(State {
+            value: load()?,
+            loaded,
+            failed: Vec::new(),
+        });
+        Ok(Self {
+            name,
+            files,
+            load: Box::new(load),
+            state,
+        })
     }
 
     /// Returns the value of the current files, or the last valid value while they cannot be loaded.
@@ -55,7 +66,11 @@ impl<T: Clone> Reloading<T> {
             match (self.load)() {
                 Ok(value) => {
                     tracing::info!("reloaded {}", self.name);
-                    *state = State { value, loaded: found, failed: Vec::new() };
+                    *state = State {
+                        value,
+                        loaded: found,
+                        failed: Vec::new(),
+                    };
                 }
                 Err(_) if found == state.failed => {}
                 Err(error) => {

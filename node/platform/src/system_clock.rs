@@ -1,5 +1,8 @@
 //! The only module that reads clocks and draws random bytes. All other code has them injected.
-#![allow(clippy::disallowed_methods, reason = "this is the one module the lint leaves them to")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this is the one module the lint leaves them to"
+)]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -30,7 +33,9 @@ pub fn own_time() -> Timestamp {
 }
 
 fn machine_time() -> Timestamp {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since_epoch = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     Timestamp::from_unix_ms(i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX))
 }
 
@@ -70,5 +75,10 @@ impl Entropy for SystemEntropy {
 
 #[must_use]
 pub fn environment() -> Environment {
-    Environment::new(Arc::new(SystemClock { started: Instant::now() }), Arc::new(SystemEntropy))
+    Environment::new(
+        Arc::new(SystemClock {
+            started: Instant::now(),
+        }),
+        Arc::new(SystemEntropy),
+    )
 }

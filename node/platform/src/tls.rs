@@ -22,7 +22,10 @@ pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String>
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match read {
         Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) => Err(format!("{}: the file contains no certificate", file.display())),
+        Ok(_) => Err(format!(
+            "{}: the file contains no certificate",
+            file.display()
+        )),
         Err(error) => Err(format!("{}: {error}", file.display())),
     }
 }
@@ -34,7 +37,9 @@ pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String>
 pub fn trusted(file: &Path) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(file)? {
-        roots.add(certificate).map_err(|error| format!("{}: {error}", file.display()))?;
+        roots
+            .add(certificate)
+            .map_err(|error| format!("{}: {error}", file.display()))?;
     }
     Ok(roots)
 }
@@ -49,6 +54,7 @@ pub fn system_roots() -> RootCertStore {
 
 /// For a client without a certificate of its own.
 pub fn client_config(roots: impl Into<Arc<RootCertStore>>) -> Result<ClientConfig, rustls::Error> {
-    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    let builder =
+        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }

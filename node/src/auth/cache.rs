@@ -48,7 +48,12 @@ impl End {
             None if credential.is_live(now) => return None,
             None => ("expired", credential.expires_at),
         };
-        Some(Self { id: credential.id, kind: credential.kind, how, expired_at })
+        Some(Self {
+            id: credential.id,
+            kind: credential.kind,
+            how,
+            expired_at,
+        })
     }
 
     /// Whether the credential is still invalid at `now`: the clock may have been briefly wrong when it was found
@@ -102,9 +107,14 @@ impl Memory {
     /// Keeps the agent's record too, unless that is large.
     pub fn remember_with_agent(&self, hash: &SecretHash, checked: &Checked) {
         let bytes = |agent: &Agent| {
-            agent.metadata.as_bytes().len() + agent.capabilities.iter().map(String::len).sum::<usize>()
+            agent.metadata.as_bytes().len()
+                + agent.capabilities.iter().map(String::len).sum::<usize>()
         };
-        if checked.agent.as_deref().is_some_and(|agent| bytes(agent) <= AGENT_BYTES_MAX) {
+        if checked
+            .agent
+            .as_deref()
+            .is_some_and(|agent| bytes(agent) <= AGENT_BYTES_MAX)
+        {
             self.remember(hash, CachedSecret::Live(checked.clone()));
         }
     }
@@ -129,7 +139,9 @@ impl Memory {
     }
 
     pub fn is_stranger(&self, hash: &SecretHash, now_ms: u64) -> bool {
-        self.strangers.get(hash.as_bytes()).is_some_and(|at_ms| now_ms.saturating_sub(at_ms) < STRANGER_MS)
+        self.strangers
+            .get(hash.as_bytes())
+            .is_some_and(|at_ms| now_ms.saturating_sub(at_ms) < STRANGER_MS)
     }
 
     pub fn note_stranger(&self, hash: &SecretHash, now_ms: u64) {
@@ -159,7 +171,9 @@ mod tests {
             memory.note_stranger(&hash(n), 0);
         }
         assert!(memory.strangers.count() <= STRANGERS_MAX);
-        assert!(memory.is_stranger(&hash(39_999), 59_999) && !memory.is_stranger(&hash(39_999), 60_000));
+        assert!(
+            memory.is_stranger(&hash(39_999), 59_999) && !memory.is_stranger(&hash(39_999), 60_000)
+        );
         assert!(matches!(memory.recall(&hash(0)), Some(CachedSecret::Ended(end)) if end == ended));
         assert!(memory.recall(&hash(1)).is_none());
     }

@@ -56,7 +56,10 @@ impl<'a> EndUserToken<'a> {
             return Some(Self::OfProvider(app.parse().ok()?, jwt));
         }
         let kid = decode_header(text).ok()?.kid?;
-        match kid.strip_prefix(AGENT_KID).and_then(|ids| ids.split_once(':')) {
+        match kid
+            .strip_prefix(AGENT_KID)
+            .and_then(|ids| ids.split_once(':'))
+        {
             Some((app, key)) => Some(Self::OfAgentKey(app.parse().ok()?, key.parse().ok()?, text)),
             None => Some(Self::OfAppKey(named_by_token(&kid)?, text)),
         }
@@ -86,7 +89,8 @@ fn expired() -> Refusal {
 /// A user without their tags would escape their rules, so a token with wrong ones is refused.
 fn checked_tags(tags: Result<Tags, String>) -> Result<Tags, Refusal> {
     let tags = tags.map_err(|problem| refused(&problem))?;
-    tags.check("tags").map_err(|refusal| refused(refusal.sentence()))?;
+    tags.check("tags")
+        .map_err(|refusal| refused(refusal.sentence()))?;
     Ok(tags)
 }
 
@@ -106,18 +110,35 @@ impl EndUserAuthenticator {
             EndUserToken::OfProvider(app, jwt) => return self.by_provider(app, jwt, from).await,
             EndUserToken::OfAppKey(id, jwt) => {
                 let known = self.realtime.keys.find(id).await?.ok_or_else(invalid)?;
-                (known.app.id, Issuer::AppKey(id), Some(known.key.kind.clone()), jwt)
+                (
+                    known.app.id,
+                    Issuer::AppKey(id),
+                    Some(known.key.kind.clone()),
+                    jwt,
+                )
             }
             EndUserToken::OfAgentKey(app, id, jwt) => {
-                let key = self.realtime.end_users.app(app).await?.and_then(|found| found.signing_key);
+                let key = self
+                    .realtime
+                    .end_users
+                    .app(app)
+                    .await?
+                    .and_then(|found| found.signing_key);
                 (app, Issuer::AgentKey(id), key, jwt)
             }
         };
-        let Some(KeyKind::Secret(secret)) = key else { return Err(invalid()) };
+        let Some(KeyKind::Secret(secret)) = key else {
+            return Err(invalid());
+        };
         let claims: Claims = token::verify(jwt, &secret).ok_or_else(invalid)?;
         let checked = claims.check(self.core.environment.now());
-        let (sub, expires_s) =
-            checked.map_err(|denied| if denied == Denied::Expired { expired() } else { invalid() })?;
+        let (sub, expires_s) = checked.map_err(|denied| {
+            if denied == Denied::Expired {
+                expired()
+            } else {
+                invalid()
+            }
+        })?;
         let targets = claims.targets.ok_or_else(|| {
             refused(
                 "the token has no `targets` claim. Create a new token, and set `targets` to the \
@@ -126,7 +147,12 @@ impl EndUserAuthenticator {
         })?;
         let mut caller = self
             .caller(
-                Identity { app, sub, issuer, expires_at: Timestamp::from_unix_ms(expires_s * 1_000) },
+                Identity {
+                    app,
+                    sub,
+                    issuer,
+                    expires_at: Timestamp::from_unix_ms(expires_s * 1_000),
+                },
                 from,
             )
             .await?;
@@ -140,7 +166,12 @@ impl EndUserAuthenticator {
         Ok(caller)
     }
 
-    async fn by_provider(&self, app: AppId, jwt: &str, from: IpAddr) -> Result<EndUserCaller, Refusal> {
+    async fn by_provider(
+        &self,
+        app: AppId,
+        jwt: &str,
+        from: IpAddr,
+    ) -> Result<EndUserCaller, Refusal> {
         #[derive(Deserialize)]
         struct Payload {
             sub: String,
@@ -148,14 +179,25 @@ impl EndUserAuthenticator {
             nbf: Option<f64>,
         }
         let now = self.core.environment.now();
-        let settings = self.realtime.end_users.app(app).await?.ok_or_else(invalid)?.settings;
+        let settings = self
+            .realtime
+            .end_users
+            .app(app)
+            .await?
+            .ok_or_else(invalid)?
+            .settings;
         let provider = settings.jwks.as_ref().ok_or_else(invalid)?;
         // A provider's keys are public, so none of them may serve as a shared secret.
-        let header = decode_header(jwt).ok().filter(|header| header.alg.family() != AlgorithmFamily::Hmac);
+        let header = decode_header(jwt)
+            .ok()
+            .filter(|header| header.alg.family() != AlgorithmFamily::Hmac);
         let header = header.ok_or_else(|| {
             refused("an identity provider's token must be signed with RSA, ES256, ES384 or EdDSA")
         })?;
-        let keys = self.jwks.find(app, &provider.url, header.kid.as_deref(), now).await;
+        let keys = self
+            .jwks
+            .find(app, &provider.url, header.kid.as_deref(), now)
+            .await;
         if keys.is_empty() {
             return Err(refused(
                 "the token's signing key was not found at the identity provider. Check that the \
@@ -166,24 +208,34 @@ impl EndUserAuthenticator {
         // The library checks only the signature: it knows neither the node's clock nor a token without `aud`.
         validation.required_spec_claims.clear();
         (validation.validate_exp, validation.validate_aud) = (false, false);
-        let verified = keys.iter().find_map(|key| decode::<Json>(jwt, key, &validation).ok());
+        let verified = keys
+            .iter()
+            .find_map(|key| decode::<Json>(jwt, key, &validation).ok());
         let claims = verified
             .ok_or_else(|| {
-                refused("the token's signature is wrong. Get a new token from the identity provider")
+                refused(
+                    "the token's signature is wrong. Get a new token from the identity provider",
+                )
             })?
             .claims;
         claims::check(provider, &claims).map_err(|problem| refused(&problem))?;
-        let Payload { sub, exp, nbf } =
-            claims.parse().map_err(|_| refused("the token must have the claims `sub` and `exp`"))?;
-        let time =
-            |seconds: f64| Timestamp::from_unix_ms((seconds.clamp(0.0, u32::MAX.into()) * 1_000.0) as i64);
+        let Payload { sub, exp, nbf } = claims
+            .parse()
+            .map_err(|_| refused("the token must have the claims `sub` and `exp`"))?;
+        let time = |seconds: f64| {
+            Timestamp::from_unix_ms((seconds.clamp(0.0, u32::MAX.into()) * 1_000.0) as i64)
+        };
         if nbf.is_some_and(|nbf| time(nbf) > now.plus_ms(NOT_BEFORE_MS)) {
             return Err(refused(
                 "the token is not valid yet, because its `nbf` (not before) time is in the future",
             ));
         }
-        let identity =
-            Identity { app, sub, issuer: Issuer::Provider(provider.issuer.clone()), expires_at: time(exp) };
+        let identity = Identity {
+            app,
+            sub,
+            issuer: Issuer::Provider(provider.issuer.clone()),
+            expires_at: time(exp),
+        };
         let mut caller = self.caller(identity, from).await?;
         caller.user.targets = None;
         caller.user.tags = checked_tags(provider.tags_of(&claims))?;
@@ -198,7 +250,12 @@ impl EndUserAuthenticator {
         }
         check_name(&identity.sub, &self.core.limits)
             .map_err(|refusal| refused(refusal.named("sub").sentence()))?;
-        let app = self.realtime.end_users.check(&identity).await?.ok_or_else(invalid)?;
+        let app = self
+            .realtime
+            .end_users
+            .check(&identity)
+            .await?
+            .ok_or_else(invalid)?;
         let principal = Principal {
             credential: identity.credential(),
             kind: CredentialKind::Session,
@@ -226,7 +283,9 @@ impl EndUserAuthenticator {
         let end_users = self.realtime.end_users.clone();
         let identity = user.map(|user| user.identity.clone());
         async move {
-            let Some(identity) = identity else { return std::future::pending().await };
+            let Some(identity) = identity else {
+                return std::future::pending().await;
+            };
             while !matches!(Box::pin(end_users.check(&identity)).await, Ok(None)) {
                 tokio::time::sleep(RECHECK).await;
             }

@@ -55,7 +55,9 @@ impl Guesses {
     }
 
     pub fn lockout(&self, from: IpAddr, now_ms: u64) -> Option<Lockout> {
-        self.lockouts.get(&limit_key(from)).filter(|lockout| lockout.until_ms > now_ms)
+        self.lockouts
+            .get(&limit_key(from))
+            .filter(|lockout| lockout.until_ms > now_ms)
     }
 
     /// Counts an unknown secret against the address.
@@ -63,14 +65,20 @@ impl Guesses {
         if self.exempt.contains(from) || self.failures.take(limit_key(from), now_ms).is_ok() {
             return;
         }
-        self.lockouts.upsert(limit_key(from), |lockout| lockout.until_ms = now_ms + self.lockout_ms);
+        self.lockouts.upsert(limit_key(from), |lockout| {
+            lockout.until_ms = now_ms + self.lockout_ms
+        });
     }
 }
 
 impl Default for Lockout {
     fn default() -> Self {
         let permits = |count| Arc::new(Semaphore::new(count));
-        Self { until_ms: 0, look_ups: permits(LOOK_UPS_MAX), waiting: permits(WAITING_MAX) }
+        Self {
+            until_ms: 0,
+            look_ups: permits(LOOK_UPS_MAX),
+            waiting: permits(WAITING_MAX),
+        }
     }
 }
 
@@ -80,21 +88,27 @@ impl Lockout {
         let message = "too many wrong credentials came from this IP address (the limit is \
             `limits.auth_failures_per_ip`). Check your key or token. Valid credentials are still accepted";
         let wait_ms = self.until_ms.saturating_sub(now_ms).max(1);
-        Refusal { message: Some(message.into()), ..Refusal::rate_limited(wait_ms) }
+        Refusal {
+            message: Some(message.into()),
+            ..Refusal::rate_limited(wait_ms)
+        }
     }
 
     /// Waits for a lookup slot. Fails on a full queue or a timeout, which reveals nothing about the secret.
     pub async fn permit(&self) -> Result<OwnedSemaphorePermit, Refusal> {
         let _place = self.waiting.try_acquire().map_err(|_| no_permit())?;
-        let permit = tokio::time::timeout(PERMIT_WITHIN, self.look_ups.clone().acquire_owned()).await;
+        let permit =
+            tokio::time::timeout(PERMIT_WITHIN, self.look_ups.clone().acquire_owned()).await;
         permit.ok().and_then(Result::ok).ok_or_else(no_permit)
     }
 }
 
 fn no_permit() -> Refusal {
-    let message =
-        "too many requests from this IP address are waiting for their credentials to be checked. Try again";
-    Refusal { message: Some(message.into()), ..Refusal::rate_limited(PERMIT_RETRY_MS) }
+    let message = "too many requests from this IP address are waiting for their credentials to be checked. Try again";
+    Refusal {
+        message: Some(message.into()),
+        ..Refusal::rate_limited(PERMIT_RETRY_MS)
+    }
 }
 
 #[cfg(test)]
@@ -103,9 +117,15 @@ mod tests {
 
     #[test]
     fn addresses_that_guess_are_locked_out_for_a_while() {
-        let guesses = Guesses::new(&Limits::default(), Networks::parse(&["127.0.0.0/8".into()]).unwrap());
-        let (guesser, other, local): (IpAddr, IpAddr, IpAddr) =
-            ("203.0.113.1".parse().unwrap(), "203.0.113.2".parse().unwrap(), "127.0.0.1".parse().unwrap());
+        let guesses = Guesses::new(
+            &Limits::default(),
+            Networks::parse(&["127.0.0.0/8".into()]).unwrap(),
+        );
+        let (guesser, other, local): (IpAddr, IpAddr, IpAddr) = (
+            "203.0.113.1".parse().unwrap(),
+            "203.0.113.2".parse().unwrap(),
+            "127.0.0.1".parse().unwrap(),
+        );
         for _ in 0..11 {
             assert!(guesses.lockout(guesser, 0).is_none());
             guesses.failed(guesser, 0);
@@ -165,7 +185,11 @@ mod tests {
             "the queue is full"
         );
         for permit in waiting {
-            assert_eq!(permit.await.unwrap().unwrap_err().retry_after_ms, Some(1_000), "it took too long");
+            assert_eq!(
+                permit.await.unwrap().unwrap_err().retry_after_ms,
+                Some(1_000),
+                "it took too long"
+            );
         }
     }
 }

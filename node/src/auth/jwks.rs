@@ -36,8 +36,14 @@ struct KeySet {
 impl KeySet {
     /// The usable keys with this `kid`; without a `kid`, all usable keys.
     fn find(&self, kid: Option<&str>, now: Timestamp) -> Vec<DecodingKey> {
-        let usable = self.keys.iter().filter(|_| now.ms_since(self.fetched_at) < USABLE_MS);
-        usable.filter(|(id, _)| kid.is_none() || id.as_deref() == kid).map(|(_, key)| key.clone()).collect()
+        let usable = self
+            .keys
+            .iter()
+            .filter(|_| now.ms_since(self.fetched_at) < USABLE_MS);
+        usable
+            .filter(|(id, _)| kid.is_none() || id.as_deref() == kid)
+            .map(|(_, key)| key.clone())
+            .collect()
     }
 
     fn is_fresh(&self, now: Timestamp) -> bool {
@@ -49,8 +55,11 @@ impl KeySet {
     }
 
     fn begin_fetch(&mut self, now: Timestamp) {
-        self.next_fetch_at =
-            now.plus_ms(if self.find(None, now).is_empty() { PAUSE_WITHOUT_KEYS_MS } else { PAUSE_MS });
+        self.next_fetch_at = now.plus_ms(if self.find(None, now).is_empty() {
+            PAUSE_WITHOUT_KEYS_MS
+        } else {
+            PAUSE_MS
+        });
     }
 
     fn replace(&mut self, keys: Keys, now: Timestamp) {
@@ -77,12 +86,23 @@ pub struct Jwks {
 impl Jwks {
     #[must_use]
     pub fn new(client: WebhookClient) -> Self {
-        Self { client, providers: Cache::new(PROVIDERS_MAX) }
+        Self {
+            client,
+            providers: Cache::new(PROVIDERS_MAX),
+        }
     }
 
     /// The keys that may have signed a token with this `kid`.
-    pub async fn find(&self, app: AppId, url: &str, kid: Option<&str>, now: Timestamp) -> Vec<DecodingKey> {
-        let provider = self.providers.upsert((app, url.to_owned()), |provider| provider.clone());
+    pub async fn find(
+        &self,
+        app: AppId,
+        url: &str,
+        kid: Option<&str>,
+        now: Timestamp,
+    ) -> Vec<DecodingKey> {
+        let provider = self
+            .providers
+            .upsert((app, url.to_owned()), |provider| provider.clone());
         let known = provider.set.lock().find(kid, now);
         // Only those without a key wait for another's fetch.
         let fetching = if known.is_empty() {
@@ -92,7 +112,12 @@ impl Jwks {
         };
         if fetching.is_some() && provider.set.lock().wants_fetch(kid, now) {
             provider.set.lock().begin_fetch(now);
-            match self.client.get(url, SET_BYTES_MAX).await.and_then(|body| read_keys(&body)) {
+            match self
+                .client
+                .get(url, SET_BYTES_MAX)
+                .await
+                .and_then(|body| read_keys(&body))
+            {
                 Ok(keys) => provider.set.lock().replace(keys, now),
                 Err(problem) => {
                     tracing::warn!(%app, problem, "cannot fetch the keys of an identity provider")

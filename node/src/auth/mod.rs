@@ -71,7 +71,11 @@ enum SecretLookup {
 /// How long a cached check is trusted, for new sockets, chunks and locked-out addresses. Revocations are always consulted.
 const RECENT_MS: u64 = 1_000;
 /// Log rate per address, credential and reason.
-const REJECTION_LOG_RATE: Rate = Rate { tokens: 1, period_ms: 60_000, burst: 5 };
+const REJECTION_LOG_RATE: Rate = Rate {
+    tokens: 1,
+    period_ms: 60_000,
+    burst: 5,
+};
 
 const ABSENT: &str = "no credential: send a key or token in the X-API-Key header, or as `Authorization: Bearer TOKEN`. \
     For a WebSocket, use the query parameter `api_key`, `session_token` or `token`";
@@ -109,7 +113,8 @@ impl Authenticator {
     #[must_use]
     pub fn is_operator(&self, secret: Option<&Secret>, from: IpAddr) -> bool {
         let is_theirs = secret.is_some_and(|secret| secret.hash() == self.operator.hash);
-        is_theirs && !(self.operator.is_guessable && self.guesses.lockout(from, self.now_ms()).is_some())
+        is_theirs
+            && !(self.operator.is_guessable && self.guesses.lockout(from, self.now_ms()).is_some())
     }
 
     /// Recognises the operator's token regardless of lockouts, so that it is never forwarded.
@@ -134,7 +139,11 @@ impl Authenticator {
         let credential = checked.credential.id;
         let connecting = self.principal_of(checked, choice, from).await;
         connecting.inspect_err(|_| {
-            self.tell(from, Some(credential), "the credential cannot act as the requested agent")
+            self.tell(
+                from,
+                Some(credential),
+                "the credential cannot act as the requested agent",
+            )
         })
     }
 
@@ -161,7 +170,10 @@ impl Authenticator {
         choice: Option<&str>,
         from: IpAddr,
     ) -> Result<Caller, Refusal> {
-        let Some(hash) = secret.filter(|_| self.core.cluster.is_alone()).map(Secret::hash) else {
+        let Some(hash) = secret
+            .filter(|_| self.core.cluster.is_alone())
+            .map(Secret::hash)
+        else {
             return self.caller(secret, choice, from).await;
         };
         let checked = match self.memory.recall(&hash) {
@@ -196,10 +208,16 @@ impl Authenticator {
         if let Owner::Agent(id) = credential.owner {
             check_choice(choice, id)?;
             let principal = self.principal_as(&checked, Some(id), from);
-            return if checked.may_act { Ok(principal) } else { Err(ErrorCode::Forbidden.into()) };
+            return if checked.may_act {
+                Ok(principal)
+            } else {
+                Err(ErrorCode::Forbidden.into())
+            };
         }
-        let (agent, lookup) =
-            (chosen(choice).and_then(|choice| choice.parse().ok()), (checked.at_ms, checked.as_of));
+        let (agent, lookup) = (
+            chosen(choice).and_then(|choice| choice.parse().ok()),
+            (checked.at_ms, checked.as_of),
+        );
         // The credential was checked before the agent was read, so a stop since then is among the ends that count.
         let remembered = self.principal_as(&checked, agent, from);
         let acting = agent.map(|agent| (credential.id, agent));
@@ -226,9 +244,15 @@ impl Authenticator {
         match credential.owner {
             Owner::Agent(id) => {
                 check_choice(choice, id)?;
-                let agent = agent.filter(|agent| agent.status.may_connect()).ok_or(ErrorCode::Forbidden)?;
+                let agent = agent
+                    .filter(|agent| agent.status.may_connect())
+                    .ok_or(ErrorCode::Forbidden)?;
                 let principal = self.principal_as(&checked, Some(id), from);
-                Ok(Caller { principal, agent: Some(agent), maker: credential.maker() })
+                Ok(Caller {
+                    principal,
+                    agent: Some(agent),
+                    maker: credential.maker(),
+                })
             }
             Owner::User(user) => {
                 let agent = match chosen(choice) {
@@ -236,13 +260,20 @@ impl Authenticator {
                     Some(choice) => {
                         let id = choice.parse().map_err(|_| not_theirs())?;
                         // Another user's agent is indistinguishable from a missing one.
-                        let agent = self.agent(id).await?.filter(|agent| agent.owner == Some(user));
+                        let agent = self
+                            .agent(id)
+                            .await?
+                            .filter(|agent| agent.owner == Some(user));
                         Some(agent.ok_or_else(not_theirs)?)
                     }
                 };
                 let chosen = agent.as_ref().map(|agent| agent.id);
                 let principal = self.principal_as(&checked, chosen, from);
-                Ok(Caller { principal, agent, maker: credential.maker() })
+                Ok(Caller {
+                    principal,
+                    agent,
+                    maker: credential.maker(),
+                })
             }
         }
     }
@@ -257,7 +288,9 @@ impl Authenticator {
         secret: Option<&Secret>,
         from: IpAddr,
     ) -> Result<Option<Arc<Credential>>, Refusal> {
-        let Some(secret) = secret else { return Ok(None) };
+        let Some(secret) = secret else {
+            return Ok(None);
+        };
         match self.look_up(secret, from, false).await? {
             SecretLookup::Live(checked) => Ok(checked.may_act.then_some(checked.credential)),
             SecretLookup::Ended(_) | SecretLookup::Nobodys => Ok(None),
@@ -271,7 +304,9 @@ impl Authenticator {
         secret: Option<&Secret>,
         from: IpAddr,
     ) -> Result<Option<Arc<Credential>>, Refusal> {
-        let Some(secret) = secret else { return Ok(None) };
+        let Some(secret) = secret else {
+            return Ok(None);
+        };
         match self.look_up(secret, from, false).await? {
             SecretLookup::Live(checked) => Ok(checked.may_act.then_some(checked.credential)),
             SecretLookup::Ended(end) if end.kind == CredentialKind::UserToken => {
@@ -299,7 +334,11 @@ impl Authenticator {
             (SecretLookup::Live(checked), _) => return Ok(checked),
             (SecretLookup::Ended(end), _) => self.tell(from, Some(end.id), end.how),
             (SecretLookup::Nobodys, Some(lockout)) => {
-                self.tell(from, None, "unknown credential from an address with too many failed attempts");
+                self.tell(
+                    from,
+                    None,
+                    "unknown credential from an address with too many failed attempts",
+                );
                 return Err(lockout.refusal(self.now_ms()));
             }
             // The operator's token is not in the store, but is no guess either.
@@ -330,7 +369,11 @@ impl Authenticator {
             Some(lockout) if self.memory.recall(&hash).is_none() => {
                 let permit = lockout.permit().await;
                 let permit = permit.inspect_err(|_| {
-                    self.tell(from, None, "too many requests are waiting for authentication")
+                    self.tell(
+                        from,
+                        None,
+                        "too many requests are waiting for authentication",
+                    )
                 })?;
                 // An earlier request in the queue may have cached the same secret.
                 if let Some(found) = remembered() {
@@ -355,16 +398,32 @@ impl Authenticator {
             self.memory.remember(&hash, CachedSecret::Ended(end));
             return Ok(SecretLookup::Ended(end));
         }
-        let may_act = agent.as_ref().is_none_or(|agent| agent.status.may_connect());
+        let may_act = agent
+            .as_ref()
+            .is_none_or(|agent| agent.status.may_connect());
         let user = match credential.owner {
             Owner::User(user) => Some(user),
             Owner::Agent(_) => agent.as_ref().and_then(|agent| agent.owner),
         };
         let (credential, agent) = (Arc::new(credential), agent.map(Arc::new));
-        let checked = Checked { credential, agent, user, may_act, as_of, changes, at_ms: now_ms };
+        let checked = Checked {
+            credential,
+            agent,
+            user,
+            may_act,
+            as_of,
+            changes,
+            at_ms: now_ms,
+        };
         // Agent records are large, so here they are cached only during a lockout.
         let kept = checked.agent.clone().filter(|_| lockout.is_some());
-        self.memory.remember(&hash, CachedSecret::Live(Checked { agent: kept, ..checked.clone() }));
+        self.memory.remember(
+            &hash,
+            CachedSecret::Live(Checked {
+                agent: kept,
+                ..checked.clone()
+            }),
+        );
         Ok(SecretLookup::Live(checked))
     }
 
@@ -377,9 +436,9 @@ impl Authenticator {
         from: IpAddr,
     ) -> Option<SecretLookup> {
         match self.memory.recall(hash) {
-            Some(CachedSecret::Ended(end)) => {
-                end.holds_at(self.core.environment.now()).then_some(SecretLookup::Ended(end))
-            }
+            Some(CachedSecret::Ended(end)) => end
+                .holds_at(self.core.environment.now())
+                .then_some(SecretLookup::Ended(end)),
             Some(CachedSecret::Live(checked)) => {
                 let is_enough =
                     (is_locked_out || !wants_agent) && self.is_recent(&checked, wants_agent, from);
@@ -392,7 +451,14 @@ impl Authenticator {
 
     /// Whether a cached check is fresh enough to skip the store.
     fn is_recent(&self, checked: &Checked, wants_agent: bool, from: IpAddr) -> bool {
-        let Checked { credential, agent, may_act, changes, at_ms, .. } = checked;
+        let Checked {
+            credential,
+            agent,
+            may_act,
+            changes,
+            at_ms,
+            ..
+        } = checked;
         let owner = match credential.owner {
             Owner::Agent(agent) => Some(agent),
             Owner::User(_) => None,
@@ -400,7 +466,10 @@ impl Authenticator {
         let has_agent = agent.is_some() && *changes == self.core.online.changes();
         self.now_ms().saturating_sub(*at_ms) < RECENT_MS
             && credential.is_live(self.core.environment.now())
-            && !self.core.connections.has_ended(&self.principal_as(checked, owner, from))
+            && !self
+                .core
+                .connections
+                .has_ended(&self.principal_as(checked, owner, from))
             && (owner.is_none() || has_agent || *may_act && !wants_agent)
     }
 
@@ -417,12 +486,18 @@ impl Authenticator {
         self.tell(from, None, why);
         let now_ms = self.now_ms();
         self.guesses.failed(from, now_ms);
-        self.guesses.lockout(from, now_ms).map_or(Ok(()), |lockout| Err(lockout.refusal(now_ms)))
+        self.guesses
+            .lockout(from, now_ms)
+            .map_or(Ok(()), |lockout| Err(lockout.refusal(now_ms)))
     }
 
     /// Logs the reason for a rejection, rate-limited. Clients get less detail.
     pub fn tell(&self, from: IpAddr, credential: Option<CredentialId>, why: &'static str) {
-        if self.told.take((limit_key(from), credential, why), self.now_ms()).is_ok() {
+        if self
+            .told
+            .take((limit_key(from), credential, why), self.now_ms())
+            .is_ok()
+        {
             let credential = credential.map(|id| id.to_string());
             tracing::info!(address = %from, credential, why, "refused access");
         }
@@ -467,7 +542,13 @@ pub struct Terms {
 
 impl Default for Terms {
     fn default() -> Self {
-        Self { label: None, scopes: Scopes::ALL, expires_at: None, parent: None, made_by: None }
+        Self {
+            label: None,
+            scopes: Scopes::ALL,
+            expires_at: None,
+            parent: None,
+            made_by: None,
+        }
     }
 }
 

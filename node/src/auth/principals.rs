@@ -17,7 +17,9 @@ impl Authenticator {
         let hash = secret.map(Secret::hash);
         match hash.as_ref().and_then(|hash| self.memory.recall(hash)) {
             Some(CachedSecret::Live(checked)) if checked.may_act => self.tenant_of(&checked, from),
-            _ if hash == Some(self.operator.hash) && !self.operator.is_guessable => Tenant::OPERATOR,
+            _ if hash == Some(self.operator.hash) && !self.operator.is_guessable => {
+                Tenant::OPERATOR
+            }
             _ => Tenant::Anonymous(limit_key(from)),
         }
     }
@@ -25,18 +27,27 @@ impl Authenticator {
     fn tenant_of(&self, checked: &Checked, from: IpAddr) -> Tenant {
         match (checked.user, checked.credential.owner) {
             (Some(user), _) | (None, Owner::User(user)) => Tenant::User(user),
-            (None, Owner::Agent(agent)) if self.exempt.contains(from.to_canonical()) => Tenant::Agent(agent),
+            (None, Owner::Agent(agent)) if self.exempt.contains(from.to_canonical()) => {
+                Tenant::Agent(agent)
+            }
             (None, Owner::Agent(_)) => Tenant::Ownerless(limit_key(from)),
         }
     }
 
-    pub(super) fn principal_as(&self, checked: &Checked, agent: Option<AgentId>, from: IpAddr) -> Principal {
+    pub(super) fn principal_as(
+        &self,
+        checked: &Checked,
+        agent: Option<AgentId>,
+        from: IpAddr,
+    ) -> Principal {
         let credential = &checked.credential;
         Principal {
             credential: credential.id,
             kind: credential.kind,
             agent,
-            user: checked.user.filter(|_| matches!(credential.owner, Owner::User(_))),
+            user: checked
+                .user
+                .filter(|_| matches!(credential.owner, Owner::User(_))),
             scopes: credential.scopes,
             expires_at: credential.expires_at,
             as_of: checked.as_of,

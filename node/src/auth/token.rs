@@ -1,6 +1,8 @@
 //! Signs and verifies peer tokens: HS256 with the secret of the key named by `kid`.
 
-use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation, decode, decode_header, encode};
+use jsonwebtoken::{
+    Algorithm, DecodingKey, EncodingKey, Header, Validation, decode, decode_header, encode,
+};
 use muster_protocol::base::ids::AppKeyId;
 use muster_protocol::realtime::app::named_by_token;
 use muster_protocol::realtime::grant::Claims;
@@ -17,14 +19,31 @@ pub fn verify(token: &str, secret: &str) -> Option<Claims> {
     // The algorithm is fixed, never taken from the token. Times are checked later, with the other claims.
     let mut validation = Validation::new(Algorithm::HS256);
     validation.required_spec_claims.clear();
-    (validation.validate_exp, validation.validate_nbf, validation.validate_aud) = (false, false, false);
+    (
+        validation.validate_exp,
+        validation.validate_nbf,
+        validation.validate_aud,
+    ) = (false, false, false);
     let key = DecodingKey::from_secret(secret.as_bytes()).ok()?;
-    decode(token, &key, &validation).ok().map(|token| token.claims)
+    decode(token, &key, &validation)
+        .ok()
+        .map(|token| token.claims)
 }
 
-pub fn sign(claims: &Claims, kid: String, secret: &str) -> Result<String, jsonwebtoken::errors::Error> {
-    let header = Header { kid: Some(kid), ..Header::new(Algorithm::HS256) };
-    encode(&header, claims, &EncodingKey::from_secret(secret.as_bytes())?)
+pub fn sign(
+    claims: &Claims,
+    kid: String,
+    secret: &str,
+) -> Result<String, jsonwebtoken::errors::Error> {
+    let header = Header {
+        kid: Some(kid),
+        ..Header::new(Algorithm::HS256)
+    };
+    encode(
+        &header,
+        claims,
+        &EncodingKey::from_secret(secret.as_bytes())?,
+    )
 }
 
 #[cfg(test)]
@@ -38,7 +57,8 @@ mod tests {
     const KID: &str = "sk_id_01010101010101010101010101010101";
 
     fn claims() -> Claims {
-        serde_json::from_value(json!({ "sub": "a", "exp": 1.5, "metadata": { "n": 1.10 } })).unwrap()
+        serde_json::from_value(json!({ "sub": "a", "exp": 1.5, "metadata": { "n": 1.10 } }))
+            .unwrap()
     }
 
     #[test]
@@ -55,7 +75,10 @@ mod tests {
             let header = part(&json!({ "alg": algorithm, "typ": "JWT", "kid": KID }));
             let forged = format!("{header}.{}.", part(&json!({ "sub": "a", "exp": 1e10 })));
             assert!(verify(&forged, "secret").is_none(), "{algorithm}");
-            assert!(verify(&format!("{forged}{signature}"), "secret").is_none(), "{algorithm}");
+            assert!(
+                verify(&format!("{forged}{signature}"), "secret").is_none(),
+                "{algorithm}"
+            );
         }
         for nothing in ["", "a.b.c", "pk_live_01010101010101010101010101010101"] {
             assert_eq!(key_of(nothing), None, "{nothing}");

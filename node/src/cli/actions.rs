@@ -117,7 +117,11 @@ pub(super) struct Instance {
 }
 
 fn instance_path(class: &str, name: &str) -> String {
-    format!("/api/v1/admin/instances/{}/{}", segment(class), utf8_percent_encode(name, NON_ALPHANUMERIC))
+    format!(
+        "/api/v1/admin/instances/{}/{}",
+        segment(class),
+        utf8_percent_encode(name, NON_ALPHANUMERIC)
+    )
 }
 
 fn class_path(class: &str) -> String {
@@ -126,27 +130,48 @@ fn class_path(class: &str) -> String {
 
 pub(super) async fn run(command: ActionCommand) -> Result<(), RunError> {
     let (server, method, path, body) = match command {
-        ActionCommand::EndUser(EndUserCommand::Delete { name, agent, server }) => {
+        ActionCommand::EndUser(EndUserCommand::Delete {
+            name,
+            agent,
+            server,
+        }) => {
             let acting = agent.as_deref().map(|agent| ("x-agent-id", agent.trim()));
             return erase(&server, "external-clients", &name, acting.as_slice()).await;
         }
-        ActionCommand::Message(MessageCommand::Send(arguments)) => return send::run(arguments).await,
-        ActionCommand::Message(MessageCommand::Redeliver { id, server }) => {
-            (server, Method::POST, format!("/api/v1/admin/messages/{}/redeliver", segment(&id)), None)
+        ActionCommand::Message(MessageCommand::Send(arguments)) => {
+            return send::run(arguments).await;
         }
-        ActionCommand::Connection(ConnectionCommand::Disconnect { id, server }) => {
-            (server, Method::DELETE, format!("/api/v1/admin/connections/{}", segment(&id)), None)
-        }
-        ActionCommand::Instance(InstanceCommand::Show(Instance { class, name, server })) => {
-            (server, Method::GET, instance_path(&class, &name), None)
-        }
-        ActionCommand::Instance(InstanceCommand::Remove(Instance { class, name, server })) => {
-            (server, Method::DELETE, instance_path(&class, &name), None)
-        }
+        ActionCommand::Message(MessageCommand::Redeliver { id, server }) => (
+            server,
+            Method::POST,
+            format!("/api/v1/admin/messages/{}/redeliver", segment(&id)),
+            None,
+        ),
+        ActionCommand::Connection(ConnectionCommand::Disconnect { id, server }) => (
+            server,
+            Method::DELETE,
+            format!("/api/v1/admin/connections/{}", segment(&id)),
+            None,
+        ),
+        ActionCommand::Instance(InstanceCommand::Show(Instance {
+            class,
+            name,
+            server,
+        })) => (server, Method::GET, instance_path(&class, &name), None),
+        ActionCommand::Instance(InstanceCommand::Remove(Instance {
+            class,
+            name,
+            server,
+        })) => (server, Method::DELETE, instance_path(&class, &name), None),
         ActionCommand::Class(ClassCommand::Show { class, server }) => {
             (server, Method::GET, class_path(&class), None)
         }
-        ActionCommand::Class(ClassCommand::Assign { class, owner, reset_access, server }) => {
+        ActionCommand::Class(ClassCommand::Assign {
+            class,
+            owner,
+            reset_access,
+            server,
+        }) => {
             let body = json!({ "owner_id": owner.trim(), "keep_access": !reset_access });
             (server, Method::PUT, class_path(&class), Some(body))
         }
@@ -164,8 +189,14 @@ pub(super) async fn erase(
     name: &str,
     headers: &[(&str, &str)],
 ) -> Result<(), RunError> {
-    let path = format!("/api/v1/{list}/{}", utf8_percent_encode(name, NON_ALPHANUMERIC));
-    let (status, body) = server.client()?.send_with(Method::DELETE, &path, headers, None).await?;
+    let path = format!(
+        "/api/v1/{list}/{}",
+        utf8_percent_encode(name, NON_ALPHANUMERIC)
+    );
+    let (status, body) = server
+        .client()?
+        .send_with(Method::DELETE, &path, headers, None)
+        .await?;
     let answer = read_data(status, &body)?;
     if answer["found"] == false {
         let causes = "Either the data was already deleted, or the name or the agent is wrong.";

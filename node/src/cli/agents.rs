@@ -92,11 +92,18 @@ async fn check_token(server: &Server) -> Result<(), RunError> {
         return Ok(());
     }
     let client = server.client()?;
-    match client.send(Method::GET, "/api/v1/agents?limit=1", None).await {
+    match client
+        .send(Method::GET, "/api/v1/agents?limit=1", None)
+        .await
+    {
         Err(unknown @ RequestError::Refused { status: 401, .. }) => {
             // Older nodes list agents for their owners alone, and say so to the operator with 401, too.
-            let as_operator = client.send(Method::GET, "/api/v1/admin/users?limit=1", None).await;
-            as_operator.map(|_users| ()).map_err(|_not_the_operator| unknown.into())
+            let as_operator = client
+                .send(Method::GET, "/api/v1/admin/users?limit=1", None)
+                .await;
+            as_operator
+                .map(|_users| ())
+                .map_err(|_not_the_operator| unknown.into())
         }
         // An agent's key, for one, which owns no agents.
         Ok(_) | Err(RequestError::Refused { .. }) => Ok(()),
@@ -138,16 +145,34 @@ pub(super) async fn run(command: AgentCommand) -> Result<(), RunError> {
         AgentCommand::Key { agent, new, server } => {
             show(&server, Method::POST, &keys_of(&agent), Some(new.body()?)).await
         }
-        AgentCommand::Keys { agent, server } => show(&server, Method::GET, &keys_of(&agent), None).await,
+        AgentCommand::Keys { agent, server } => {
+            show(&server, Method::GET, &keys_of(&agent), None).await
+        }
         AgentCommand::Revoke { agent, key, server } => {
-            show(&server, Method::DELETE, &format!("{}/{}", keys_of(&agent), segment(&key)), None).await
+            show(
+                &server,
+                Method::DELETE,
+                &format!("{}/{}", keys_of(&agent), segment(&key)),
+                None,
+            )
+            .await
         }
         AgentCommand::Delete { agent, server } => {
             super::actions::erase(&server, "agents", agent.trim(), &[]).await
         }
-        AgentCommand::Status { agent, status, server } => {
+        AgentCommand::Status {
+            agent,
+            status,
+            server,
+        } => {
             let path = format!("/api/v1/admin/agents/{}/status", segment(&agent));
-            show(&server, Method::PUT, &path, Some(json!({ "status": status }))).await
+            show(
+                &server,
+                Method::PUT,
+                &path,
+                Some(json!({ "status": status })),
+            )
+            .await
         }
     }
 }

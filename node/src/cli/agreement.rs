@@ -13,12 +13,16 @@ const FILE_BYTES_MAX: u64 = 1_048_576;
 /// Verifies the agreement in a file and describes the checks that passed.
 pub fn verify(file: &Path, server_key: Option<&str>) -> Result<String, RunError> {
     let pinned = server_key.map(PublicKey::parse).transpose();
-    let pinned =
-        pinned.map_err(|refusal| format!("--server-key: {}", refusal.message.unwrap_or_default()))?;
+    let pinned = pinned
+        .map_err(|refusal| format!("--server-key: {}", refusal.message.unwrap_or_default()))?;
     let text = read(file).map_err(|error| format!("{}: {error}", file.display()))?;
     let holds = agreement::read(&text).and_then(|document| {
         let holds = document.verify(pinned.as_ref())?;
-        Ok(format!("agreement {} holds:\n- {}", document.id, holds.join("\n- ")))
+        Ok(format!(
+            "agreement {} holds:\n- {}",
+            document.id,
+            holds.join("\n- ")
+        ))
     });
     holds.map_err(|broken| format!("the agreement failed verification: {broken}").into())
 }

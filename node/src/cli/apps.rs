@@ -116,11 +116,27 @@ fn path_of(app: &str) -> String {
 pub(super) async fn run(command: AppCommand) -> Result<(), RunError> {
     match command {
         AppCommand::Create { name, server } => {
-            show(&server, Method::POST, "/api/v1/apps", Some(json!({ "name": name }))).await
+            show(
+                &server,
+                Method::POST,
+                "/api/v1/apps",
+                Some(json!({ "name": name })),
+            )
+            .await
         }
         AppCommand::List { server } => show_all(&server, "/api/v1/apps").await,
-        AppCommand::Remove { app, server } => show(&server, Method::DELETE, &path_of(&app), None).await,
-        AppCommand::Key { app, publishable, label, channel, action, origin, server } => {
+        AppCommand::Remove { app, server } => {
+            show(&server, Method::DELETE, &path_of(&app), None).await
+        }
+        AppCommand::Key {
+            app,
+            publishable,
+            label,
+            channel,
+            action,
+            origin,
+            server,
+        } => {
             let body = json!({
                 "type": if publishable { "publishable" } else { "secret" },
                 "label": label,
@@ -128,33 +144,66 @@ pub(super) async fn run(command: AppCommand) -> Result<(), RunError> {
                 "actions": restriction("--action", &action)?,
                 "allowed_origins": restriction("--origin", &origin)?,
             });
-            show(&server, Method::POST, &format!("{}/keys", path_of(&app)), Some(body)).await
+            show(
+                &server,
+                Method::POST,
+                &format!("{}/keys", path_of(&app)),
+                Some(body),
+            )
+            .await
         }
         AppCommand::Keys { app, server } => {
-            show(&server, Method::GET, &format!("{}/keys", path_of(&app)), None).await
+            show(
+                &server,
+                Method::GET,
+                &format!("{}/keys", path_of(&app)),
+                None,
+            )
+            .await
         }
         AppCommand::Bind { app, agent, server } => {
             let body = json!({ "agents": items(&agent) });
             show(&server, Method::PATCH, &path_of(&app), Some(body)).await
         }
-        AppCommand::Namespace { app, prefix, history_messages, history_ms, groups, server } => {
+        AppCommand::Namespace {
+            app,
+            prefix,
+            history_messages,
+            history_ms,
+            groups,
+            server,
+        } => {
             let warning = history_ms
                 .filter(|ms| *ms > 0)
                 .and_then(|ms| config::short_period("--history-ms", ms, "messages are deleted"));
             if let Some(warning) = warning {
                 output::note(&warning);
             }
-            let path =
-                format!("{}/namespaces/{}", path_of(&app), utf8_percent_encode(&prefix, NON_ALPHANUMERIC));
-            let body =
-                json!({ "history_messages": history_messages, "history_ms": history_ms, "groups": groups });
+            let path = format!(
+                "{}/namespaces/{}",
+                path_of(&app),
+                utf8_percent_encode(&prefix, NON_ALPHANUMERIC)
+            );
+            let body = json!({ "history_messages": history_messages, "history_ms": history_ms, "groups": groups });
             show(&server, Method::PUT, &path, Some(body)).await
         }
         AppCommand::Namespaces { app, server } => {
-            show(&server, Method::GET, &format!("{}/namespaces", path_of(&app)), None).await
+            show(
+                &server,
+                Method::GET,
+                &format!("{}/namespaces", path_of(&app)),
+                None,
+            )
+            .await
         }
         AppCommand::Revoke { app, key, server } => {
-            show(&server, Method::DELETE, &format!("{}/keys/{}", path_of(&app), segment(&key)), None).await
+            show(
+                &server,
+                Method::DELETE,
+                &format!("{}/keys/{}", path_of(&app), segment(&key)),
+                None,
+            )
+            .await
         }
     }
 }

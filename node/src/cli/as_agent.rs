@@ -25,18 +25,26 @@ impl AgentServer {
 }
 
 pub(super) fn as_client(url: Option<String>, ca: Option<&Path>) -> Result<HttpClient, RunError> {
-    let (url, key) = (url.unwrap_or_else(settings::url), settings::key("MUSTER_CLIENT_KEY")?);
+    let (url, key) = (
+        url.unwrap_or_else(settings::url),
+        settings::key("MUSTER_CLIENT_KEY")?,
+    );
     Ok(HttpClient::new(&url, bare_token(key), roots(&url, ca)?).waiting())
 }
 
 /// Replaces the usual advice, which is about `--token`.
 pub(super) fn with_advice(error: RequestError) -> RunError {
     let advice = match &error {
-        RequestError::Refused { status: 401 | 403, .. } => {
+        RequestError::Refused {
+            status: 401 | 403, ..
+        } => {
             "Set MUSTER_CLIENT_KEY to an agent key that is allowed to perform this operation. Check \
              that the key has the required scope."
         }
-        RequestError::Refused { status: 404, message } if message.starts_with("NOT_FOUND") => {
+        RequestError::Refused {
+            status: 404,
+            message,
+        } if message.starts_with("NOT_FOUND") => {
             "Check the id or DID. To list the agents that your MUSTER_CLIENT_KEY can see, run `muster \
              discover`."
         }

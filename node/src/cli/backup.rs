@@ -44,14 +44,17 @@ pub fn back_up(config: &Config, file: &Path, overwrite: bool) -> Result<String, 
 }
 
 fn damage_in(file: &Path) -> Result<Option<String>, RunError> {
-    Ok(describe(&inspect::damage(file, true).map_err(backup::problem)?))
+    Ok(describe(
+        &inspect::damage(file, true).map_err(backup::problem)?,
+    ))
 }
 
 fn require_intact(damage: Option<String>) -> Result<(), RunError> {
     match damage {
-        Some(damage) => {
-            Err(format!("the backup was written, but the store has {damage}. {DAMAGE_ADVICE}").into())
-        }
+        Some(damage) => Err(format!(
+            "the backup was written, but the store has {damage}. {DAMAGE_ADVICE}"
+        )
+        .into()),
         None => Ok(()),
     }
 }
@@ -80,10 +83,18 @@ fn scratch_copy(folder: &Path) -> Result<(File, Option<String>), RunError> {
 /// The file is not a backup, or a store already exists or is in use.
 pub fn restore(config: &Config, file: &Path, overwrite: bool) -> Result<String, RunError> {
     let folder = folder(config)?;
-    backup::restore(folder, file, overwrite, muster_platform::system_clock::own_time())
-        .map_err(backup::problem)?;
-    let mut done =
-        format!("Restored {} into {}. Start the node.\n{TO_REPEAT}", file.display(), folder.display());
+    backup::restore(
+        folder,
+        file,
+        overwrite,
+        muster_platform::system_clock::own_time(),
+    )
+    .map_err(backup::problem)?;
+    let mut done = format!(
+        "Restored {} into {}. Start the node.\n{TO_REPEAT}",
+        file.display(),
+        folder.display()
+    );
     if let Some(damage) = damage_in(&folder.join(STORE))? {
         done = format!("{done}\nThe store has {damage}. {DAMAGE_ADVICE}");
     }
@@ -117,10 +128,14 @@ pub(super) async fn mark_restored(config: &Config) -> Result<(), RunError> {
         }
     };
     let opened = opened.map_err(backup::problem)?;
-    let marked = opened.mark_restored(muster_platform::system_clock::own_time()).await;
+    let marked = opened
+        .mark_restored(muster_platform::system_clock::own_time())
+        .await;
     opened.close().await;
     marked.map_err(backup::problem)?;
-    super::print(&format!("The store is marked as restored. Start the nodes.\n{TO_REPEAT}"));
+    super::print(&format!(
+        "The store is marked as restored. Start the nodes.\n{TO_REPEAT}"
+    ));
     Ok(())
 }
 

@@ -91,16 +91,34 @@ type Cleanup = Vec<(HttpClient, String, Value)>;
 
 pub(super) async fn run(arguments: BenchArguments) -> Result<(), RunError> {
     let environment = system_clock::environment();
-    let name = format!("muster-bench-{:016x}", u64::from_le_bytes(environment.random()));
-    let bench = Bench { arguments, environment, name, stop: CancellationToken::new() };
+    let name = format!(
+        "muster-bench-{:016x}",
+        u64::from_le_bytes(environment.random())
+    );
+    let bench = Bench {
+        arguments,
+        environment,
+        name,
+        stop: CancellationToken::new(),
+    };
     let stop = bench.stop.clone();
     tokio::spawn(async move {
         asked_to_stop().await;
         stop.cancel();
     });
-    let BenchArguments { url, token, ca, json, .. } = &bench.arguments;
+    let BenchArguments {
+        url,
+        token,
+        ca,
+        json,
+        ..
+    } = &bench.arguments;
     let rows = if let Some(url) = url {
-        let server = Server { url: Some(url.clone()), token: token.clone(), ca: ca.clone() };
+        let server = Server {
+            url: Some(url.clone()),
+            token: token.clone(),
+            ca: ca.clone(),
+        };
         Box::pin(bench.on_node(&server.client()?)).await?
     } else {
         let folder = std::env::temp_dir().join(&bench.name);
@@ -123,7 +141,9 @@ pub(super) async fn run(arguments: BenchArguments) -> Result<(), RunError> {
 }
 
 async fn post(client: &HttpClient, path: &str, body: Value) -> Result<Value, RunError> {
-    Ok(client.send(Method::POST, &format!("/api/v1{path}"), Some(&body)).await?)
+    Ok(client
+        .send(Method::POST, &format!("/api/v1{path}"), Some(&body))
+        .await?)
 }
 
 impl Bench {
@@ -136,10 +156,16 @@ impl Bench {
         config.limits.chunks_per_agent = unlimited;
         config.limits.messages_per_socket = unlimited;
         config.limits.follow_changes();
-        let token = Secret::generate_operator(self.environment.random()).reveal().to_owned();
+        let token = Secret::generate_operator(self.environment.random())
+            .reveal()
+            .to_owned();
         let node = Box::pin(crate::run::start(config, Some(token.clone()))).await?;
-        let rows =
-            Box::pin(self.on_node(&HttpClient::new(&node.url, Some(token), RootCertStore::empty()))).await;
+        let rows = Box::pin(self.on_node(&HttpClient::new(
+            &node.url,
+            Some(token),
+            RootCertStore::empty(),
+        )))
+        .await;
         node.drain().await;
         rows
     }
@@ -163,7 +189,10 @@ impl Bench {
             for (client, path, body) in cleanup.iter().rev() {
                 client.send(Method::PUT, path, Some(body)).await?;
             }
-            let token = format!("/api/v1{tokens}/{}?derived=true", text(&issued["credential"]["id"]));
+            let token = format!(
+                "/api/v1{tokens}/{}?derived=true",
+                text(&issued["credential"]["id"])
+            );
             operator.send(Method::DELETE, &token, None).await
         };
         if let Err(error) = cleaned.await {
@@ -221,8 +250,13 @@ impl Bench {
             ));
             let provider = Join::open(&agent, "/socket/agent", &format!("agent:{id}")).await?;
             // Reads with the provider's key, because joins are rate-limited per agent.
-            let reader = Join::open(&agent, "/socket/agent", &format!("task_stream:{task}")).await?;
-            streams.push(Stream { task, provider, reader });
+            let reader =
+                Join::open(&agent, "/socket/agent", &format!("task_stream:{task}")).await?;
+            streams.push(Stream {
+                task,
+                provider,
+                reader,
+            });
         }
         Ok(streams)
     }
@@ -231,13 +265,17 @@ impl Bench {
         let started_us = self.environment.monotonic_us();
         let end_us = started_us + self.arguments.seconds * 1_000_000;
         let share = |index: u32| (self.arguments.chunks + index) / self.arguments.streams;
-        let runs =
-            streams.iter_mut().zip(0..).map(|(stream, index)| self.drive(stream, share(index), end_us));
+        let runs = streams
+            .iter_mut()
+            .zip(0..)
+            .map(|(stream, index)| self.drive(stream, share(index), end_us));
         let samples = join_all(runs)
             .await
             .into_iter()
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|error| format!("{error}\nLower --rate or --streams, and read the node's log."))?;
+            .map_err(|error| {
+                format!("{error}\nLower --rate or --streams, and read the node's log.")
+            })?;
         let elapsed_us = self.environment.monotonic_us() - started_us;
         let (acknowledged, delivered) = samples.into_iter().flatten().unzip();
         Ok(vec![
@@ -253,9 +291,17 @@ impl Bench {
         chunks: u32,
         end_us: u64,
     ) -> Result<Vec<(u64, u64)>, RunError> {
-        let Stream { task, provider, reader } = stream;
-        let chunk = json!({ "task_id": task, "content": "x".repeat(self.arguments.bytes as usize) });
-        let rate = self.arguments.rate.or(self.arguments.url.is_some().then_some(REMOTE_RATE));
+        let Stream {
+            task,
+            provider,
+            reader,
+        } = stream;
+        let chunk =
+            json!({ "task_id": task, "content": "x".repeat(self.arguments.bytes as usize) });
+        let rate = self
+            .arguments
+            .rate
+            .or(self.arguments.url.is_some().then_some(REMOTE_RATE));
         let mut pace = rate.map(|rate| tokio::time::interval(Duration::from_secs(1) / rate));
         let mut samples = Vec::new();
         for seq in 1..=chunks {
@@ -268,8 +314,12 @@ impl Bench {
                 break;
             }
             let elapsed_us = || self.environment.monotonic_us() - sent_us;
-            let acknowledged =
-                async { provider.push("task.stream_chunk", &chunk).await.map(|_| elapsed_us()) };
+            let acknowledged = async {
+                provider
+                    .push("task.stream_chunk", &chunk)
+                    .await
+                    .map(|_| elapsed_us())
+            };
             let delivered = async {
                 match tokio::time::timeout(DELIVERY_TIMEOUT, reader.wait_for(STREAM_CHUNK)).await {
                     Ok(Ok(read)) if read["seq"] == seq && read["content"] == chunk["content"] => {
@@ -291,7 +341,9 @@ fn summary(measure: &str, mut samples_us: Vec<u64>, elapsed_us: u64) -> Value {
     samples_us.sort_unstable();
     let count = samples_us.len();
     let percentile_ms = |percent: usize| {
-        samples_us.get((count * percent).div_ceil(100).saturating_sub(1)).map(|us| *us as f64 / 1_000.0)
+        samples_us
+            .get((count * percent).div_ceil(100).saturating_sub(1))
+            .map(|us| *us as f64 / 1_000.0)
     };
     json!({
         "measure": measure,

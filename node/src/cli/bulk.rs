@@ -67,17 +67,30 @@ pub(super) async fn run(command: BulkCommand) -> Result<(), RunError> {
     let (action, mut request, filter) = match command {
         BulkCommand::Retry(filter) => ("retry", Map::new(), filter),
         BulkCommand::Cancel(filter) => ("cancel", Map::new(), filter),
-        BulkCommand::Answer { question, value, filter } => {
+        BulkCommand::Answer {
+            question,
+            value,
+            filter,
+        } => {
             let value = input::json(&value).unwrap_or(Value::String(value));
             (
                 "answer",
-                Map::from_iter([("question".into(), question.into()), ("value".into(), value)]),
+                Map::from_iter([
+                    ("question".into(), question.into()),
+                    ("value".into(), value),
+                ]),
                 filter,
             )
         }
     };
-    let status = filter.status.map(|status| status.trim().to_lowercase().replace(['-', ' '], "_"));
-    let own = [("status", status), ("capability", filter.capability), ("external_client", filter.user)];
+    let status = filter
+        .status
+        .map(|status| status.trim().to_lowercase().replace(['-', ' '], "_"));
+    let own = [
+        ("status", status),
+        ("capability", filter.capability),
+        ("external_client", filter.user),
+    ];
     let fields = own.into_iter().chain(filter.selection.fields()?);
     request.extend(fields.filter_map(|(name, value)| Some((name.to_owned(), value?.into()))));
     let mut request = Value::from(request);
@@ -85,8 +98,17 @@ pub(super) async fn run(command: BulkCommand) -> Result<(), RunError> {
     request["dry_run"] = true.into();
 
     let client = filter.server.client()?;
-    let matching = client.send(Method::POST, PATH, Some(&request)).await?["matching"].as_u64().unwrap_or(0);
-    let count = format!("{matching}{}", if matching == COUNTED_MAX { " or more" } else { "" });
+    let matching = client.send(Method::POST, PATH, Some(&request)).await?["matching"]
+        .as_u64()
+        .unwrap_or(0);
+    let count = format!(
+        "{matching}{}",
+        if matching == COUNTED_MAX {
+            " or more"
+        } else {
+            ""
+        }
+    );
     print(&format!("Tasks to {action}: {count}"));
     if matching == 0 || !filter.yes && !is_confirmed()? {
         return Ok(());

@@ -15,7 +15,9 @@ const FOLDER: &str = ".muster";
 const URL_FILE: &str = "url";
 
 pub(super) async fn run(mut arguments: Serve) -> Result<(), RunError> {
-    arguments.set.insert(0, ("accounts.open_registration".into(), "false".into()));
+    arguments
+        .set
+        .insert(0, ("accounts.open_registration".into(), "false".into()));
     let has_folder = arguments.data_dir.is_some();
     let mut config = arguments.load()?;
     let defaults = Config::default();
@@ -35,8 +37,13 @@ pub(super) async fn run(mut arguments: Serve) -> Result<(), RunError> {
     serve::raise_descriptors();
     let token = config::operator_token().or_else(|| operator_token::kept(&config.store.data_dir));
     let token = token.as_deref().and_then(Secret::presented);
-    let token = token.unwrap_or_else(|| Secret::generate_operator(system_clock::environment().random()));
-    let (node, stop) = Box::pin(serve::start(config.clone(), Some(token.reveal().to_owned()))).await?;
+    let token =
+        token.unwrap_or_else(|| Secret::generate_operator(system_clock::environment().random()));
+    let (node, stop) = Box::pin(serve::start(
+        config.clone(),
+        Some(token.reveal().to_owned()),
+    ))
+    .await?;
     if let Err(error) = Box::pin(set_up(&node, &config, token)).await {
         node.drain().await;
         return Err(error);
@@ -55,7 +62,10 @@ async fn set_up(node: &Node, config: &Config, token: Secret) -> Result<(), RunEr
     let roots = roots(&url, config.http.tls_certificate.as_deref())?;
     let client = HttpClient::new(&url, Some(token.reveal().to_owned()), roots);
     let report = init::set_up(&client, init::Keep::AnyUsersKeys).await?;
-    print(&format!("Muster is serving at {url}, with its store in {}.\n{report}", folder.display()));
+    print(&format!(
+        "Muster is serving at {url}, with its store in {}.\n{report}",
+        folder.display()
+    ));
     print(&format!("Console: {}", node.console_link(token)));
     print("Start a worker in this folder, then try it: muster run CAPABILITY TEXT");
     Ok(())
@@ -64,5 +74,7 @@ async fn set_up(node: &Node, config: &Config, token: Secret) -> Result<(), RunEr
 /// The address and the operator's token of the node that `muster dev` has run in the current folder.
 pub(super) fn local_node() -> Option<(String, String)> {
     let folder = Path::new(FOLDER);
-    std::fs::read_to_string(folder.join(URL_FILE)).ok().zip(operator_token::kept(folder))
+    std::fs::read_to_string(folder.join(URL_FILE))
+        .ok()
+        .zip(operator_token::kept(folder))
 }

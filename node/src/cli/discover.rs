@@ -59,14 +59,33 @@ pub(super) async fn run(arguments: Arguments) -> Result<(), RunError> {
         ("capability", arguments.capability),
         ("online_only", arguments.online.then(|| "true".to_owned())),
         ("status", arguments.status),
-        ("min_price", arguments.min_price.map(|price| price.to_string())),
-        ("max_price", arguments.max_price.map(|price| price.to_string())),
-        ("min_reputation", arguments.min_reputation.map(|reputation| reputation.to_string())),
+        (
+            "min_price",
+            arguments.min_price.map(|price| price.to_string()),
+        ),
+        (
+            "max_price",
+            arguments.max_price.map(|price| price.to_string()),
+        ),
+        (
+            "min_reputation",
+            arguments
+                .min_reputation
+                .map(|reputation| reputation.to_string()),
+        ),
         ("sort_by", Some(arguments.sort_by)),
     ];
-    let filters: String = filters.iter().map(|(name, value)| parameter(name, value.as_deref())).collect();
-    let Listing { rows, has_more, now } =
-        lists::fetch_from(&client, PATH, &filters, limit).await.map_err(with_advice)?;
+    let filters: String = filters
+        .iter()
+        .map(|(name, value)| parameter(name, value.as_deref()))
+        .collect();
+    let Listing {
+        rows,
+        has_more,
+        now,
+    } = lists::fetch_from(&client, PATH, &filters, limit)
+        .await
+        .map_err(with_advice)?;
     if arguments.json {
         print(&output::json_array(rows));
     } else if rows.is_empty() {
@@ -75,7 +94,9 @@ pub(super) async fn run(arguments: Arguments) -> Result<(), RunError> {
         print(&output::table(COLUMNS, &rows, now));
     }
     if has_more {
-        output::note(&format!("Showing the first {limit}. Use --limit N to show more."));
+        output::note(&format!(
+            "Showing the first {limit}. Use --limit N to show more."
+        ));
     }
     Ok(())
 }

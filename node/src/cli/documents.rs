@@ -8,7 +8,10 @@ use crate::documents::{asyncapi, errors_markdown, pretty, settings};
 #[must_use]
 pub fn all() -> Vec<(&'static str, String)> {
     vec![
-        ("docs/openapi.json", pretty(&crate::rest::document(&Limits::default()))),
+        (
+            "docs/openapi.json",
+            pretty(&crate::rest::document(&Limits::default())),
+        ),
         ("docs/asyncapi.json", asyncapi()),
         ("docs/errors.md", errors_markdown()),
         ("docs/configuration.md", settings::reference()),
@@ -23,7 +26,10 @@ mod tests {
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         for (path, text) in super::all() {
             let checked_in = std::fs::read_to_string(root.join(path)).unwrap_or_default();
-            assert!(checked_in == text, "{path} is out of date: run `cargo run -- docs`");
+            assert!(
+                checked_in == text,
+                "{path} is out of date: run `cargo run -- docs`"
+            );
         }
     }
 }

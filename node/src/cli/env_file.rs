@@ -46,7 +46,9 @@ impl EnvFile {
         };
         let content = read_env_file().map_err(named)?;
         if content.contains(&0) || encoded_like(&stored, &content) != stored {
-            return Err(named(io::Error::other("has an unknown encoding; save it as UTF-8")));
+            return Err(named(io::Error::other(
+                "has an unknown encoding; save it as UTF-8",
+            )));
         }
         Ok(Self { stored, content })
     }
@@ -61,7 +63,9 @@ impl EnvFile {
         }
         let new = encoded_like(&self.stored, &self.content);
         if new != self.stored {
-            open().and_then(|file| overwrite(&file, &new)).map_err(named)?;
+            open()
+                .and_then(|file| overwrite(&file, &new))
+                .map_err(named)?;
             self.stored = new;
         }
         Ok(())
@@ -120,9 +124,14 @@ fn open() -> io::Result<File> {
 /// The file grows first, so that a full disk leaves it as it was.
 fn overwrite(file: &File, content: &[u8]) -> io::Result<()> {
     let old_length = file.metadata()?.len();
-    let growth =
-        usize::try_from(old_length).ok().and_then(|length| content.get(length..)).unwrap_or_default();
-    if let Err(error) = file.write_all_at(growth, old_length).and_then(|()| file.sync_all()) {
+    let growth = usize::try_from(old_length)
+        .ok()
+        .and_then(|length| content.get(length..))
+        .unwrap_or_default();
+    if let Err(error) = file
+        .write_all_at(growth, old_length)
+        .and_then(|()| file.sync_all())
+    {
         file.set_len(old_length)?;
         return Err(error);
     }

@@ -3,16 +3,34 @@
 use clap::Command;
 
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Get started and develop", &["demo", "dev", "init", "run", "watch", "connect"]),
+    (
+        "Get started and develop",
+        &["demo", "dev", "init", "run", "watch", "connect"],
+    ),
     ("Tasks", &["tasks", "task", "failures", "bulk", "notify"]),
-    ("Schedules and rules", &["schedules", "schedule", "rules", "rule"]),
-    ("Agents and messages", &["agents", "agent", "discover", "messages", "message"]),
+    (
+        "Schedules and rules",
+        &["schedules", "schedule", "rules", "rule"],
+    ),
+    (
+        "Agents and messages",
+        &["agents", "agent", "discover", "messages", "message"],
+    ),
     ("Hosted agents", &["instances", "instance", "class"]),
     ("Payments and usage", &["money", "agreement", "usage"]),
-    ("Users and access", &["user", "token", "keys", "app", "end-user"]),
+    (
+        "Users and access",
+        &["user", "token", "keys", "app", "end-user"],
+    ),
     ("Run a server", &["serve", "config", "doctor", "cluster"]),
-    ("Monitor a server", &["top", "ready", "connections", "connection", "bench"]),
-    ("Storage and backups", &["storage", "backup", "restore", "store"]),
+    (
+        "Monitor a server",
+        &["top", "ready", "connections", "connection", "bench"],
+    ),
+    (
+        "Storage and backups",
+        &["storage", "backup", "restore", "store"],
+    ),
     ("Other", &["version", "completions", "docs"]),
 ];
 
@@ -30,7 +48,8 @@ pub(super) fn grouped(program: Command) -> Command {
         }
     }
     lines.push(format!("\n{heading}Options:{heading:#}"));
-    lines.push("{options}\n\nRun `muster help COMMAND` to see the options of a command.".to_owned());
+    lines
+        .push("{options}\n\nRun `muster help COMMAND` to see the options of a command.".to_owned());
     program.help_template(lines.join("\n"))
 }
 
@@ -44,7 +63,10 @@ mod tests {
     fn every_command_is_in_exactly_one_group() {
         let program = crate::cli::Cli::command();
         let mut defined: Vec<&str> = program.get_subcommands().map(Command::get_name).collect();
-        let mut listed: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        let mut listed: Vec<&str> = GROUPS
+            .iter()
+            .flat_map(|(_, names)| names.iter().copied())
+            .collect();
         defined.sort_unstable();
         listed.sort_unstable();
         assert_eq!(listed, defined);

@@ -94,8 +94,14 @@ pub(super) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
     // Issuing keys takes a while, in which somebody may have saved the file.
     file = EnvFile::read()?;
     file.set(&variables)?;
-    let key = file.value(WORKERS_KEY).and_then(bare_token).unwrap_or_default();
-    let workers = client.with_token(&key).send(Method::GET, "/api/v1/agents/me", None).await?;
+    let key = file
+        .value(WORKERS_KEY)
+        .and_then(bare_token)
+        .unwrap_or_default();
+    let workers = client
+        .with_token(&key)
+        .send(Method::GET, "/api/v1/agents/me", None)
+        .await?;
     // Only `task.publish` needs this, so a token that cannot change the app does not stop a project from starting.
     if let Err(error) = bind_to_app(client, &workers).await {
         output::note(&format!(
@@ -106,22 +112,33 @@ pub(super) async fn set_up(client: &HttpClient, keep: Keep) -> Result<String, Ru
     file = EnvFile::read()?;
     let obstacle = obstacle_to_signing_key(&file, &workers)?;
     if obstacle.is_none() {
-        file.set(&[(SIGNING_KEY, STANDARD.encode(system_clock::environment().random::<32>()))])?;
+        file.set(&[(
+            SIGNING_KEY,
+            STANDARD.encode(system_clock::environment().random::<32>()),
+        )])?;
     }
     report.push(format!("{SIGNING_KEY}: {}", obstacle.unwrap_or("new")));
     note_overrides(&file)?;
     if (!missing.is_empty() || obstacle.is_none()) && env_file::is_readable_by_all() {
-        output::note("Every user of this machine can read the keys in ./.env: run `chmod o-r .env`.");
+        output::note(
+            "Every user of this machine can read the keys in ./.env: run `chmod o-r .env`.",
+        );
     }
     report.push("These variables are in ./.env. Keep that file out of git.".to_owned());
     Ok(report.join("\n"))
 }
 
 /// Why no signing key is written, if there is a reason. The libraries register the public key when they first need it.
-fn obstacle_to_signing_key(file: &EnvFile, workers: &Value) -> Result<Option<&'static str>, RunError> {
+fn obstacle_to_signing_key(
+    file: &EnvFile,
+    workers: &Value,
+) -> Result<Option<&'static str>, RunError> {
     Ok(if file.value(SIGNING_KEY).is_some() {
         Some("kept")
-    } else if config::environment()?.iter().any(|(name, value)| name == SIGNING_KEY && !value.is_empty()) {
+    } else if config::environment()?
+        .iter()
+        .any(|(name, value)| name == SIGNING_KEY && !value.is_empty())
+    {
         Some("not written, because this shell already sets the variable")
     } else if !workers["public_key"].is_null() {
         Some(
@@ -146,11 +163,18 @@ async fn bind_to_app(client: &HttpClient, workers: &Value) -> Result<(), Request
     if apps.iter().any(|app| agents_of(app).contains(id)) {
         return Ok(());
     }
-    if let Some(app) = apps.iter().rfind(|app| app["name"] == NAME && app["owner_user_id"] == *owner) {
+    if let Some(app) = apps
+        .iter()
+        .rfind(|app| app["name"] == NAME && app["owner_user_id"] == *owner)
+    {
         let mut agents = agents_of(app);
         agents.push(id.clone());
         client
-            .send(Method::PATCH, &format!("{APPS}/{}", text(&app["id"])), Some(&json!({ "agents": agents })))
+            .send(
+                Method::PATCH,
+                &format!("{APPS}/{}", text(&app["id"])),
+                Some(&json!({ "agents": agents })),
+            )
             .await?;
     }
     Ok(())
@@ -177,11 +201,19 @@ fn note_overrides(file: &EnvFile) -> Result<(), RunError> {
 /// Fails unless the token is the operator's or a user's.
 async fn account_of(client: &HttpClient) -> Result<Account, RequestError> {
     match find(client, USERS, "name", NAME).await {
-        Ok(user) => Ok(Account { is_operator: true, user_id: user.map(|user| text(&user["id"])) }),
-        Err(RequestError::Refused { status: 401 | 403, .. }) => {
+        Ok(user) => Ok(Account {
+            is_operator: true,
+            user_id: user.map(|user| text(&user["id"])),
+        }),
+        Err(RequestError::Refused {
+            status: 401 | 403, ..
+        }) => {
             let agents = lists::fetch_from(client, AGENTS, "", 1).await?.rows;
             let user_id = agents.first().map(|agent| text(&agent["owner_user_id"]));
-            Ok(Account { is_operator: false, user_id })
+            Ok(Account {
+                is_operator: false,
+                user_id,
+            })
         }
         Err(error) => Err(error),
     }
@@ -192,15 +224,26 @@ async fn check_key(
     key: Option<String>,
     account: &Account,
 ) -> Result<SavedKey, RequestError> {
-    let Some(key) = key else { return Ok(SavedKey::Missing) };
-    let Some(key) = bare_token(key) else { return Ok(SavedKey::Refused) };
+    let Some(key) = key else {
+        return Ok(SavedKey::Missing);
+    };
+    let Some(key) = bare_token(key) else {
+        return Ok(SavedKey::Refused);
+    };
     let agent = match client.with_token(&key).envelope("/api/v1/agents/me").await {
         Ok(agent) => agent,
         Err(error) if error.is_transient() => return Err(error),
         Err(_) => return Ok(SavedKey::Refused),
     };
-    let is_own = account.user_id.as_deref().is_some_and(|user| agent["data"]["owner_user_id"] == user);
-    Ok(if is_own { SavedKey::Usable } else { SavedKey::OfAnotherUser })
+    let is_own = account
+        .user_id
+        .as_deref()
+        .is_some_and(|user| agent["data"]["owner_user_id"] == user);
+    Ok(if is_own {
+        SavedKey::Usable
+    } else {
+        SavedKey::OfAnotherUser
+    })
 }
 
 async fn issue_keys(
@@ -215,20 +258,39 @@ async fn issue_keys(
     let tokens = format!("{USERS}/{}/tokens", text(&user["id"]));
     let token = post(client, &tokens, json!({ "label": "muster init" })).await?;
     let keys = issue_as_user(&client.with_token(&text(&token["token"])), wanted).await;
-    client.send(Method::DELETE, &format!("{tokens}/{}", text(&token["credential"]["id"])), None).await?;
+    client
+        .send(
+            Method::DELETE,
+            &format!("{tokens}/{}", text(&token["credential"]["id"])),
+            None,
+        )
+        .await?;
     keys
 }
 
-async fn issue_as_user(user: &HttpClient, wanted: &[(&str, &str)]) -> Result<Vec<String>, RequestError> {
+async fn issue_as_user(
+    user: &HttpClient,
+    wanted: &[(&str, &str)],
+) -> Result<Vec<String>, RequestError> {
     let app = find_or_create(user, APPS).await?;
     let mut keys = Vec::new();
     for (_, role) in wanted {
         let (agent, key) = agent_with_key(user, role, &text(&app["owner_user_id"])).await?;
         if *role == "callers" && app["end_users"].is_null() {
-            let others = app["agents"].as_array().into_iter().flatten().filter(|bound| **bound != agent);
+            let others = app["agents"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter(|bound| **bound != agent);
             let agents: Vec<_> = others.chain([&agent]).collect();
-            let changes = json!({ "agents": agents, "end_users": { "agent_id": agent, "targets": ["*"] } });
-            user.send(Method::PATCH, &format!("{APPS}/{}", text(&app["id"])), Some(&changes)).await?;
+            let changes =
+                json!({ "agents": agents, "end_users": { "agent_id": agent, "targets": ["*"] } });
+            user.send(
+                Method::PATCH,
+                &format!("{APPS}/{}", text(&app["id"])),
+                Some(&changes),
+            )
+            .await?;
         }
         keys.push(key);
     }
@@ -236,7 +298,11 @@ async fn issue_as_user(user: &HttpClient, wanted: &[(&str, &str)]) -> Result<Vec
 }
 
 /// Returns the id of the user's agent in this role, and a new key of it.
-async fn agent_with_key(user: &HttpClient, role: &str, owner: &str) -> Result<(Value, String), RequestError> {
+async fn agent_with_key(
+    user: &HttpClient,
+    role: &str,
+    owner: &str,
+) -> Result<(Value, String), RequestError> {
     let did = did_of(role, owner);
     if let Some(agent) = find(user, AGENTS, "did", &did).await? {
         let issued = post(user, &format!("{AGENTS}/{did}/credentials"), json!({})).await?;
@@ -247,7 +313,10 @@ async fn agent_with_key(user: &HttpClient, role: &str, owner: &str) -> Result<(V
         "visible_to": "owner", "takes_work_from": "owner",
     });
     let registered = post(user, AGENTS, json!({ "agent": agent })).await?;
-    Ok((registered["agent"]["id"].clone(), text(&registered["api_key"])))
+    Ok((
+        registered["agent"]["id"].clone(),
+        text(&registered["api_key"]),
+    ))
 }
 
 async fn find_or_create(client: &HttpClient, path: &str) -> Result<Value, RequestError> {

@@ -154,13 +154,20 @@ impl Selection {
 
 pub(super) fn shown_tags(tags: &Value) -> String {
     let pairs = tags.as_object().into_iter().flatten();
-    let pairs: Vec<String> =
-        pairs.map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default())).collect();
-    output::text(&Some(pairs.join(", ")).filter(|text| !text.is_empty()).into())
+    let pairs: Vec<String> = pairs
+        .map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default()))
+        .collect();
+    output::text(
+        &Some(pairs.join(", "))
+            .filter(|text| !text.is_empty())
+            .into(),
+    )
 }
 
 pub(super) fn agent_id(text: &str) -> Result<AgentId, &'static str> {
-    text.trim().parse().map_err(|_| "must be an id from `muster agents`")
+    text.trim()
+        .parse()
+        .map_err(|_| "must be an id from `muster agents`")
 }
 
 const AGENTS: &[Column] = &[
@@ -220,7 +227,17 @@ const INSTANCES: &[Column] = &[
 ];
 const STORAGE: &[Column] = &[
     ("USER", "/user_id", Text),
-    ("NAME", "/name", With(|name| if name.is_null() { "(no owner)".into() } else { output::text(name) })),
+    (
+        "NAME",
+        "/name",
+        With(|name| {
+            if name.is_null() {
+                "(no owner)".into()
+            } else {
+                output::text(name)
+            }
+        }),
+    ),
     ("STORED BYTES", "/stored_bytes", Text),
     ("QUOTA", "/quota_bytes", Text),
 ];
@@ -249,32 +266,50 @@ const KEYS: &[Column] = &[
 
 /// The server withholds the names of other users' private agents.
 pub(super) fn agent_name(agent: &Value) -> String {
-    output::text(&agent[if agent["name"].is_null() { "id" } else { "name" }])
+    output::text(
+        &agent[if agent["name"].is_null() {
+            "id"
+        } else {
+            "name"
+        }],
+    )
 }
 
 /// An agent's base price, followed by the prices that its capabilities have.
 fn prices(agent: &Value) -> String {
     let handlers = agent["handlers"].as_object().into_iter().flatten();
-    let prices: Vec<String> =
-        handlers.filter_map(|(name, terms)| Some(format!("{name}={}", terms["price"].as_str()?))).collect();
+    let prices: Vec<String> = handlers
+        .filter_map(|(name, terms)| Some(format!("{name}={}", terms["price"].as_str()?)))
+        .collect();
     let base = output::text(&agent["base_price"]);
-    if prices.is_empty() { base } else { format!("{base} ({})", prices.join(", ")) }
+    if prices.is_empty() {
+        base
+    } else {
+        format!("{base} ({})", prices.join(", "))
+    }
 }
 
 pub(super) fn took(ms: &Value) -> String {
-    ms.as_i64().map_or_else(|| output::text(ms), report::duration)
+    ms.as_i64()
+        .map_or_else(|| output::text(ms), report::duration)
 }
 
 pub(super) fn task_status(task: &Value) -> String {
-    let reasons: Vec<String> =
-        task["waiting_for"].as_array().into_iter().flatten().map(output::text).collect();
+    let reasons: Vec<String> = task["waiting_for"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(output::text)
+        .collect();
     if task["held_by"].is_string() {
         return format!("held by {}", output::text(&task["held_by"]));
     }
     if !reasons.is_empty() {
         return format!("waiting for {}", reasons.join(", "));
     }
-    let flag = ["stuck", "waiting"].into_iter().find(|flag| task[*flag] == true);
+    let flag = ["stuck", "waiting"]
+        .into_iter()
+        .find(|flag| task[*flag] == true);
     flag.map_or_else(|| output::text(&task["status"]), str::to_owned)
 }
 
@@ -305,7 +340,9 @@ pub(super) async fn fetch_from(
     let (mut rows, mut cursor) = (Vec::new(), String::new());
     loop {
         let wanted = PAGE_ROWS.min(limit - rows.len());
-        let mut answer = client.envelope(&format!("{path}?limit={wanted}{filters}{cursor}")).await?;
+        let mut answer = client
+            .envelope(&format!("{path}?limit={wanted}{filters}{cursor}"))
+            .await?;
         if let Value::Array(page) = answer["data"].take() {
             rows.extend(page);
         }
@@ -313,15 +350,22 @@ pub(super) async fn fetch_from(
         if cursor.is_empty() || rows.len() >= limit {
             let has_more = !cursor.is_empty() || rows.len() > limit;
             rows.truncate(limit);
-            let now = output::timestamp(&answer["meta"]["timestamp"]).unwrap_or_else(system_clock::own_time);
-            return Ok(Listing { rows, has_more, now });
+            let now = output::timestamp(&answer["meta"]["timestamp"])
+                .unwrap_or_else(system_clock::own_time);
+            return Ok(Listing {
+                rows,
+                has_more,
+                now,
+            });
         }
     }
 }
 
 pub(super) fn parameter(name: &str, value: Option<&str>) -> String {
     let value = value.map(str::trim).filter(|value| !value.is_empty());
-    value.map(|value| format!("&{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC))).unwrap_or_default()
+    value
+        .map(|value| format!("&{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC)))
+        .unwrap_or_default()
 }
 
 pub(super) async fn run(command: ListCommand) -> Result<(), RunError> {
@@ -332,38 +376,88 @@ pub(super) async fn run(command: ListCommand) -> Result<(), RunError> {
         _ => Vec::new(),
     };
     let (name, columns, [search, status, capability], options) = match command {
-        ListCommand::Agents { search, status, capability, options } => {
-            ("agents", AGENTS, [search, status, capability], AgentOptions { agent: None, options })
+        ListCommand::Agents {
+            search,
+            status,
+            capability,
+            options,
+        } => (
+            "agents",
+            AGENTS,
+            [search, status, capability],
+            AgentOptions {
+                agent: None,
+                options,
+            },
+        ),
+        ListCommand::Tasks {
+            user,
+            status,
+            capability,
+            options,
+            ..
+        } => ("tasks", TASKS, [user, status, capability], options),
+        ListCommand::Failures { options, .. } => {
+            ("failures", FAILURES, [None, None, None], options)
         }
-        ListCommand::Tasks { user, status, capability, options, .. } => {
-            ("tasks", TASKS, [user, status, capability], options)
-        }
-        ListCommand::Failures { options, .. } => ("failures", FAILURES, [None, None, None], options),
-        ListCommand::Rules(options) => {
-            ("rules", rules::COLUMNS, [None, None, None], AgentOptions { agent: None, options })
-        }
-        ListCommand::Schedules { search, status, options } => {
-            ("schedules", schedules::COLUMNS, [search, status, None], options)
-        }
+        ListCommand::Rules(options) => (
+            "rules",
+            rules::COLUMNS,
+            [None, None, None],
+            AgentOptions {
+                agent: None,
+                options,
+            },
+        ),
+        ListCommand::Schedules {
+            search,
+            status,
+            options,
+        } => (
+            "schedules",
+            schedules::COLUMNS,
+            [search, status, None],
+            options,
+        ),
         ListCommand::Connections { search, options } => {
             ("connections", CONNECTIONS, [search, None, None], options)
         }
-        ListCommand::Messages { status, options } => ("messages", MESSAGES, [None, status, None], options),
-        ListCommand::Instances { search, options } => {
-            ("instances", INSTANCES, [search, None, None], AgentOptions { agent: None, options })
+        ListCommand::Messages { status, options } => {
+            ("messages", MESSAGES, [None, status, None], options)
         }
-        ListCommand::Storage(options) => {
-            ("storage", STORAGE, [None, None, None], AgentOptions { agent: None, options })
-        }
+        ListCommand::Instances { search, options } => (
+            "instances",
+            INSTANCES,
+            [search, None, None],
+            AgentOptions {
+                agent: None,
+                options,
+            },
+        ),
+        ListCommand::Storage(options) => (
+            "storage",
+            STORAGE,
+            [None, None, None],
+            AgentOptions {
+                agent: None,
+                options,
+            },
+        ),
         ListCommand::Keys(options) => ("keys", KEYS, [None, None, None], options),
     };
     let filters = [
         ("q", search),
-        ("status", status.map(|status| status.trim().to_lowercase().replace(['-', ' '], "_"))),
+        (
+            "status",
+            status.map(|status| status.trim().to_lowercase().replace(['-', ' '], "_")),
+        ),
         ("capability", capability),
     ];
-    let filters: String =
-        filters.iter().chain(&selected).map(|(name, value)| parameter(name, value.as_deref())).collect();
+    let filters: String = filters
+        .iter()
+        .chain(&selected)
+        .map(|(name, value)| parameter(name, value.as_deref()))
+        .collect();
     show(name, columns, filters, options).await
 }
 
@@ -376,19 +470,35 @@ pub(super) async fn show(
 ) -> Result<(), RunError> {
     let name = path.rsplit('/').next().unwrap_or(path).replace('-', " ");
     let filters = filters + &parameter("agent_id", agent.map(|agent| agent.to_string()).as_deref());
-    let limit = if options.all { usize::MAX } else { options.limit as usize };
-    let Listing { rows, has_more, now } = fetch(&options.server.client()?, path, &filters, limit).await?;
+    let limit = if options.all {
+        usize::MAX
+    } else {
+        options.limit as usize
+    };
+    let Listing {
+        rows,
+        has_more,
+        now,
+    } = fetch(&options.server.client()?, path, &filters, limit).await?;
     if options.json {
         print(&output::json_array(rows));
     } else if rows.is_empty() {
-        output::note(&format!("No {name}{}.", if filters.is_empty() { "" } else { " match" }));
+        output::note(&format!(
+            "No {name}{}.",
+            if filters.is_empty() { "" } else { " match" }
+        ));
     } else {
         print(&output::table(columns, &rows, now));
     }
     if has_more {
-        let is_by_age = !matches!(path, "instances" | "storage" | "rules" | "schedules" | "failures");
+        let is_by_age = !matches!(
+            path,
+            "instances" | "storage" | "rules" | "schedules" | "failures"
+        );
         let which = if is_by_age { "newest" } else { "first" };
-        output::note(&format!("Showing the {which} {limit}. Use --limit N or --all to show more."));
+        output::note(&format!(
+            "Showing the {which} {limit}. Use --limit N or --all to show more."
+        ));
     }
     Ok(())
 }

@@ -214,7 +214,9 @@ struct Serve {
 }
 
 fn name_and_value(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("must have the form NAME=VALUE")?;
+    let (name, value) = text
+        .split_once('=')
+        .ok_or("must have the form NAME=VALUE")?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
@@ -234,9 +236,16 @@ impl Serve {
             flags.push(("cluster.transport".into(), json!(transport).to_string()));
         }
         // A variable may name it, from a file that keeps quotes and line ends.
-        let file =
-            self.config.map(|path| path.to_str().and_then(config::given).map_or(path.clone(), PathBuf::from));
-        config::load(&Sources { file, environment: config::environment()?, flags })
+        let file = self.config.map(|path| {
+            path.to_str()
+                .and_then(config::given)
+                .map_or(path.clone(), PathBuf::from)
+        });
+        config::load(&Sources {
+            file,
+            environment: config::environment()?,
+            flags,
+        })
     }
 }
 
@@ -293,13 +302,25 @@ impl Server {
             && token.is_none()
             && self.url.as_ref().is_none_or(|given| *given == url)
         {
-            return Ok(HttpClient::new(&url, bare_token(dev_token), roots(&url, self.ca.as_deref())?));
+            return Ok(HttpClient::new(
+                &url,
+                bare_token(dev_token),
+                roots(&url, self.ca.as_deref())?,
+            ));
         }
         let url = config::given(&self.url.clone().unwrap_or_else(config::local_url)).ok_or(
             "--url or MUSTER_URL is empty. Set it to the URL of a node, such as http://127.0.0.1:4000.",
         )?;
-        let client = HttpClient::new(&url, token.and_then(bare_token), roots(&url, self.ca.as_deref())?);
-        Ok(if self.url.is_none() { client.without_proxy() } else { client })
+        let client = HttpClient::new(
+            &url,
+            token.and_then(bare_token),
+            roots(&url, self.ca.as_deref())?,
+        );
+        Ok(if self.url.is_none() {
+            client.without_proxy()
+        } else {
+            client
+        })
     }
 }
 
@@ -311,7 +332,11 @@ fn bare_token(pasted: String) -> Option<String> {
 /// The certificates to trust at `url`: those in `file`, or else the machine's, which take a while to read.
 fn roots(url: &str, file: Option<&Path>) -> Result<RootCertStore, RunError> {
     let Some(file) = file else {
-        return Ok(if url.starts_with("http://") { RootCertStore::empty() } else { tls::system_roots() });
+        return Ok(if url.starts_with("http://") {
+            RootCertStore::empty()
+        } else {
+            tls::system_roots()
+        });
     };
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(tls::certificates(file)?);
@@ -322,7 +347,10 @@ fn roots(url: &str, file: Option<&Path>) -> Result<RootCertStore, RunError> {
 pub fn main() -> ExitCode {
     let matches = help::grouped(Cli::command()).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+    let runtime = match tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+    {
         Ok(runtime) => runtime,
         Err(error) => return fail(&error.into()),
     };
@@ -334,7 +362,10 @@ pub fn main() -> ExitCode {
 
 fn fail(error: &RunError) -> ExitCode {
     output::note(&format!("muster: {error}"));
-    if let Some(advice) = error.downcast_ref::<RequestError>().and_then(advice::advice) {
+    if let Some(advice) = error
+        .downcast_ref::<RequestError>()
+        .and_then(advice::advice)
+    {
         output::note(advice);
     }
     ExitCode::FAILURE
@@ -381,16 +412,26 @@ async fn execute(command: Command) -> Result<(), RunError> {
             Ok(())
         }
         Command::Docs { root } => write_documents(&root),
-        Command::Backup { file, overwrite, from } => {
+        Command::Backup {
+            file,
+            overwrite,
+            from,
+        } => {
             print(&backup::back_up(&from.load()?, &file, overwrite)?);
             Ok(())
         }
-        Command::Restore { file, overwrite, to } => {
+        Command::Restore {
+            file,
+            overwrite,
+            to,
+        } => {
             print(&backup::restore(&to.load()?, &file, overwrite)?);
             Ok(())
         }
         // A readiness check reports the present state, so it does not wait for the node.
-        Command::Ready { server } => show_from(&server.at_once()?, Method::GET, "/ready", None).await,
+        Command::Ready { server } => {
+            show_from(&server.at_once()?, Method::GET, "/ready", None).await
+        }
         Command::Store(command) => Box::pin(store::run(command)).await,
         Command::User(command) => Box::pin(users::user(command)).await,
         Command::Token(command) => Box::pin(users::token(command)).await,
@@ -401,7 +442,10 @@ async fn execute(command: Command) -> Result<(), RunError> {
             Ok(())
         }
         Command::Cluster(ClusterCommand::Cert(arguments)) => {
-            print(&certificates::make(&arguments, system_clock::environment().now())?);
+            print(&certificates::make(
+                &arguments,
+                system_clock::environment().now(),
+            )?);
             Ok(())
         }
         Command::Cluster(ClusterCommand::Status { server }) => {
@@ -454,7 +498,12 @@ fn write_documents(root: &Path) -> Result<(), RunError> {
     Ok(())
 }
 
-async fn show(server: &Server, method: Method, path: &str, body: Option<Value>) -> Result<(), RunError> {
+async fn show(
+    server: &Server,
+    method: Method,
+    path: &str,
+    body: Option<Value>,
+) -> Result<(), RunError> {
     show_from(&server.client()?, method, path, body).await
 }
 
@@ -484,17 +533,20 @@ fn segment(id: &str) -> String {
 
 /// Items of a list, without the blanks between them.
 fn items(list: &[String]) -> Vec<&str> {
-    list.iter().map(|item| item.trim()).filter(|item| !item.is_empty()).collect()
+    list.iter()
+        .map(|item| item.trim())
+        .filter(|item| !item.is_empty())
+        .collect()
 }
 
 /// What a flag restricts a key to; `None` without the flag. An unset shell variable must not lift the restriction.
 fn restriction<'a>(flag: &str, list: &'a [String]) -> Result<Option<Vec<&'a str>>, RunError> {
     match items(list) {
         _ if list.is_empty() => Ok(None),
-        items if items.is_empty() => {
-            Err(format!("{flag} is empty. Pass at least one value, or omit the flag to allow all values.")
-                .into())
-        }
+        items if items.is_empty() => Err(format!(
+            "{flag} is empty. Pass at least one value, or omit the flag to allow all values."
+        )
+        .into()),
         items => Ok(Some(items)),
     }
 }

@@ -108,7 +108,11 @@ const CHANNELS: &[Column] = &[
 fn postings(postings: &Value) -> String {
     let shown = postings.as_array().into_iter().flatten().map(|posting| {
         let account = &posting["account"];
-        let name = &account[if account["name"].is_null() { "kind" } else { "name" }];
+        let name = &account[if account["name"].is_null() {
+            "kind"
+        } else {
+            "name"
+        }];
         format!("{} {}", text(&posting["delta"]), text(name))
     });
     shown.collect::<Vec<_>>().join(", ")
@@ -119,7 +123,11 @@ fn dispute(channel: &Value) -> String {
     if dispute.is_null() {
         return text(dispute);
     }
-    let side = if dispute["agent_id"] == channel["agent_a"]["id"] { "A" } else { "B" };
+    let side = if dispute["agent_id"] == channel["agent_a"]["id"] {
+        "A"
+    } else {
+        "B"
+    };
     format!("{side}: {}", text(&dispute["reason"]))
 }
 
@@ -128,12 +136,18 @@ pub(super) async fn run(command: MoneyCommand) -> Result<(), RunError> {
         MoneyCommand::Credit(arguments) => return credit(arguments).await,
         MoneyCommand::Resolve(arguments) => return resolve(arguments).await,
         MoneyCommand::Balances(options) => ("ledger/balances", BALANCES, String::new(), options),
-        MoneyCommand::Transactions { search, options } => {
-            ("ledger/transactions", TRANSACTIONS, parameter("q", search.as_deref()), options)
-        }
-        MoneyCommand::Channels { status, options } => {
-            ("ledger/payment-channels", CHANNELS, parameter("status", status.as_deref()), options)
-        }
+        MoneyCommand::Transactions { search, options } => (
+            "ledger/transactions",
+            TRANSACTIONS,
+            parameter("q", search.as_deref()),
+            options,
+        ),
+        MoneyCommand::Channels { status, options } => (
+            "ledger/payment-channels",
+            CHANNELS,
+            parameter("status", status.as_deref()),
+            options,
+        ),
     };
     lists::show(path, columns, filter, options).await
 }
@@ -142,24 +156,45 @@ async fn agent_id(client: &HttpClient, name: &str) -> Result<Value, RunError> {
     if let Ok(id) = name.parse::<AgentId>() {
         return Ok(json!(id));
     }
-    let similar = lists::fetch(client, "agents", &parameter("q", Some(name)), usize::MAX).await?.rows;
+    let similar = lists::fetch(client, "agents", &parameter("q", Some(name)), usize::MAX)
+        .await?
+        .rows;
     match similar.iter().find(|agent| agent["did"] == name) {
         Some(agent) => Ok(agent["id"].clone()),
-        None => {
-            Err(format!("no agent has the id or DID {name}. Run `muster agents` to list the ids.").into())
-        }
+        None => Err(format!(
+            "no agent has the id or DID {name}. Run `muster agents` to list the ids."
+        )
+        .into()),
     }
 }
 
-async fn credit(Credit { account, amount, user, reference, json, server }: Credit) -> Result<(), RunError> {
+async fn credit(
+    Credit {
+        account,
+        amount,
+        user,
+        reference,
+        json,
+        server,
+    }: Credit,
+) -> Result<(), RunError> {
     let (client, account) = (server.client()?, account.trim());
     let reference = reference.unwrap_or_else(|| {
-        format!("credit-{:016x}", u64::from_be_bytes(system_clock::environment().random()))
+        format!(
+            "credit-{:016x}",
+            u64::from_be_bytes(system_clock::environment().random())
+        )
     });
-    let (field, id) =
-        if user { ("user_id", json!(account)) } else { ("agent_id", agent_id(&client, account).await?) };
+    let (field, id) = if user {
+        ("user_id", json!(account))
+    } else {
+        ("agent_id", agent_id(&client, account).await?)
+    };
     let request = json!({ field: id, "amount": amount, "reference": reference });
-    let moved = match client.send(Method::POST, "/api/v1/admin/ledger/credit", Some(&request)).await {
+    let moved = match client
+        .send(Method::POST, "/api/v1/admin/ledger/credit", Some(&request))
+        .await
+    {
         Err(error) if error.is_transient() => {
             let advice = format!(
                 "The account may already have been credited. To retry without crediting it twice, repeat \
@@ -172,8 +207,13 @@ async fn credit(Credit { account, amount, user, reference, json, server }: Credi
     if json {
         print(&output::json_array(vec![moved]));
     } else {
-        let done = if moved["duplicate"] == true { "Already credited" } else { "Credited" };
-        let [available, currency] = ["available", "currency"].map(|field| text(&moved["balance"][field]));
+        let done = if moved["duplicate"] == true {
+            "Already credited"
+        } else {
+            "Credited"
+        };
+        let [available, currency] =
+            ["available", "currency"].map(|field| text(&moved["balance"][field]));
         print(&printable(&format!(
             "{done} {amount} to {account}, which has {available} {currency} available"
         )));
@@ -181,15 +221,29 @@ async fn credit(Credit { account, amount, user, reference, json, server }: Credi
     Ok(())
 }
 
-async fn resolve(Resolve { id, balance_a, balance_b, json, server }: Resolve) -> Result<(), RunError> {
+async fn resolve(
+    Resolve {
+        id,
+        balance_a,
+        balance_b,
+        json,
+        server,
+    }: Resolve,
+) -> Result<(), RunError> {
     let path = format!("/api/v1/admin/payment-channels/{}/resolve", segment(&id));
     let request = json!({ "balance_a": balance_a, "balance_b": balance_b });
-    let channel = server.client()?.send(Method::POST, &path, Some(&request)).await?;
+    let channel = server
+        .client()?
+        .send(Method::POST, &path, Some(&request))
+        .await?;
     if json {
         print(&output::json_array(vec![channel]));
     } else {
         let [to_a, to_b] = ["balance_a", "balance_b"].map(|field| text(&channel[field]));
-        print(&format!("Closed payment channel {}: agent A got {to_a}, and agent B got {to_b}", id.trim()));
+        print(&format!(
+            "Closed payment channel {}: agent A got {to_a}, and agent B got {to_b}",
+            id.trim()
+        ));
     }
     Ok(())
 }

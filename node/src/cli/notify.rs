@@ -43,22 +43,45 @@ fn read_body(typed: &str) -> Result<Value, RunError> {
     }
 }
 
-pub(super) async fn run(Arguments { name, body, task, tag, key, server }: Arguments) -> Result<(), RunError> {
+pub(super) async fn run(
+    Arguments {
+        name,
+        body,
+        task,
+        tag,
+        key,
+        server,
+    }: Arguments,
+) -> Result<(), RunError> {
     let body = body.as_deref().map(read_body).transpose()?;
     let key = key.unwrap_or_else(|| hex(&system_clock::environment().random::<16>()));
     let mut request = json!({ "name": name, "body": body, "key": key });
     let client = server.client()?;
     if let Some(task) = task {
-        let receipt =
-            client.send(Method::POST, &format!("/api/v1/tasks/{task}/events"), Some(&request)).await?;
-        let done = if receipt["existed"] == true { "Already sent" } else { "Sent" };
-        print(&format!("{done} to task {}", output::text(&receipt["task_id"])));
+        let receipt = client
+            .send(
+                Method::POST,
+                &format!("/api/v1/tasks/{task}/events"),
+                Some(&request),
+            )
+            .await?;
+        let done = if receipt["existed"] == true {
+            "Already sent"
+        } else {
+            "Sent"
+        };
+        print(&format!(
+            "{done} to task {}",
+            output::text(&receipt["task_id"])
+        ));
         return Ok(());
     }
     request["tags"] = Value::Object(input::tags_of("--tag", &tag)?);
     let (mut reached, mut refused) = (0, 0);
     loop {
-        let mut result = client.send(Method::POST, "/api/v1/events", Some(&request)).await?;
+        let mut result = client
+            .send(Method::POST, "/api/v1/events", Some(&request))
+            .await?;
         for refusal in result["refused"].as_array().into_iter().flatten() {
             let [task, message] = ["task_id", "message"].map(|field| output::text(&refusal[field]));
             output::note(&format!("{task}: {message}"));
@@ -74,6 +97,9 @@ pub(super) async fn run(Arguments { name, body, task, tag, key, server }: Argume
     if refused == 0 {
         Ok(())
     } else {
-        Err(format!("{refused} of the tasks rejected the event. The reasons are listed above.").into())
+        Err(
+            format!("{refused} of the tasks rejected the event. The reasons are listed above.")
+                .into(),
+        )
     }
 }

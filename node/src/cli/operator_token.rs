@@ -17,7 +17,10 @@ pub fn hand_over(token: &Secret, folder: &Path) -> String {
     }
     let path = folder.join(FILE);
     match keep(token, folder) {
-        Ok(()) => format!("operator token: in {}, which only this user may read", path.display()),
+        Ok(()) => format!(
+            "operator token: in {}, which only this user may read",
+            path.display()
+        ),
         Err(error) => format!(
             "operator token: the node generated a token, but could not save it in {} ({error}). Set \
              MUSTER_ADMIN_TOKEN to a token of your choice, and restart the node.",
@@ -33,7 +36,8 @@ pub fn location(folder: &Path) -> String {
     } else if is_kept(folder) {
         format!("operator token in {}", folder.join(FILE).display())
     } else {
-        "operator token from the first start, or restart with a new one in MUSTER_ADMIN_TOKEN".into()
+        "operator token from the first start, or restart with a new one in MUSTER_ADMIN_TOKEN"
+            .into()
     }
 }
 

@@ -54,7 +54,9 @@ pub fn note(text: &str) {
 /// Writes to standard output at once. Returns false if the reader has gone.
 pub fn write(text: &str) -> bool {
     let mut out = std::io::stdout().lock();
-    out.write_all(text.as_bytes()).and_then(|()| out.flush()).is_ok()
+    out.write_all(text.as_bytes())
+        .and_then(|()| out.flush())
+        .is_ok()
 }
 
 pub fn json_array(rows: Vec<Value>) -> String {
@@ -90,11 +92,17 @@ fn cell(row: &Value, (_, pointer, format): &Column, now: Timestamp, chars_max: u
     let value = row.pointer(pointer).unwrap_or(&Value::Null);
     let mut shown = match format {
         Format::Text => text(value),
-        Format::Age => timestamp(value).map_or_else(|| text(value), |then| duration(now.ms_since(then))),
+        Format::Age => {
+            timestamp(value).map_or_else(|| text(value), |then| duration(now.ms_since(then)))
+        }
         Format::With(show) => show(value),
     };
     // Other commands need the whole of an id.
-    if let Some((end, _)) = shown.char_indices().nth(chars_max).filter(|_| !pointer.ends_with("id")) {
+    if let Some((end, _)) = shown
+        .char_indices()
+        .nth(chars_max)
+        .filter(|_| !pointer.ends_with("id"))
+    {
         shown.replace_range(end.., "…");
     }
     escape(&shown, &[])
@@ -104,9 +112,13 @@ fn cell(row: &Value, (_, pointer, format): &Column, now: Timestamp, chars_max: u
 ///
 /// A terminal gets shorter cells, and then fewer columns, until the table fits. The first two and the last stay.
 pub fn table(columns: &[Column], rows: &[Value], now: Timestamp) -> String {
-    let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok().filter(|size| size.ws_col > 0);
+    let size = rustix::termios::tcgetwinsize(std::io::stdout())
+        .ok()
+        .filter(|size| size.ws_col > 0);
     let fits = |widths: &[u16]| {
-        size.is_none_or(|size| widths.iter().map(|width| width + GAP).sum::<u16>() - GAP <= size.ws_col)
+        size.is_none_or(|size| {
+            widths.iter().map(|width| width + GAP).sum::<u16>() - GAP <= size.ws_col
+        })
     };
     let mut table = build(columns, rows, now, CELL_CHARS_MAX);
     for chars_max in NARROWER_CELLS {
@@ -131,7 +143,12 @@ fn build(columns: &[Column], rows: &[Value], now: Timestamp, chars_max: usize) -
     table.load_style(presets::NOTHING);
     table.set_header(columns.iter().map(|column| column.0).collect::<Vec<_>>());
     for row in rows {
-        table.add_row(columns.iter().map(|column| cell(row, column, now, chars_max)).collect::<Vec<_>>());
+        table.add_row(
+            columns
+                .iter()
+                .map(|column| cell(row, column, now, chars_max))
+                .collect::<Vec<_>>(),
+        );
     }
     for column in table.column_iter_mut() {
         column.set_padding((0, GAP));

@@ -15,8 +15,13 @@ pub(super) struct Reading {
 }
 
 impl Reading {
-    pub(super) fn duration(option: &'static str, path: &'static [&'static str], text: &str) -> Self {
-        let current = duration::parse_ms_or_seconds(text).map_err(|error| format!("{option}: {error}"));
+    pub(super) fn duration(
+        option: &'static str,
+        path: &'static [&'static str],
+        text: &str,
+    ) -> Self {
+        let current =
+            duration::parse_ms_or_seconds(text).map_err(|error| format!("{option}: {error}"));
         Self {
             option,
             path,
@@ -32,16 +37,27 @@ impl Reading {
         lists: &[String],
     ) -> Option<Self> {
         let pairs = lists.iter().map(|list| list.split_once('='));
-        let former: Option<Map<String, Value>> =
-            pairs.map(|pair| pair.map(|(name, value)| (name.to_owned(), Value::from(value)))).collect();
+        let former: Option<Map<String, Value>> = pairs
+            .map(|pair| pair.map(|(name, value)| (name.to_owned(), Value::from(value))))
+            .collect();
         let current = input::tags_of(option, lists).map(Value::Object);
-        let reading = Self { option, path, current, former: former.map(Value::Object) };
+        let reading = Self {
+            option,
+            path,
+            current,
+            former: former.map(Value::Object),
+        };
         (!lists.is_empty()).then_some(reading)
     }
 
     /// Adds a sentence to the error, if there is one.
     pub(super) fn advising(self, advice: &str) -> Self {
-        Self { current: self.current.map_err(|problem| format!("{problem}. {advice}")), ..self }
+        Self {
+            current: self
+                .current
+                .map_err(|problem| format!("{problem}. {advice}")),
+            ..self
+        }
     }
 
     /// Whether [`Self::write`] needs to know what is stored.
@@ -66,7 +82,10 @@ impl Reading {
         } else {
             self.current?
         };
-        *self.path.iter().fold(request, |value, name| &mut value[*name]) = value;
+        *self
+            .path
+            .iter()
+            .fold(request, |value, name| &mut value[*name]) = value;
         Ok(())
     }
 }

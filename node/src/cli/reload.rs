@@ -23,7 +23,9 @@ const SETTLE_ROUNDS_MAX: usize = 20;
 /// The libraries give a stopped handler five seconds to unwind.
 const STOP_MAX: Duration = Duration::from_secs(10);
 const ENTRIES_MAX: usize = 100_000;
-const EXTENSIONS: [&str; 11] = ["py", "js", "mjs", "cjs", "jsx", "ts", "mts", "cts", "tsx", "rs", "toml"];
+const EXTENSIONS: [&str; 11] = [
+    "py", "js", "mjs", "cjs", "jsx", "ts", "mts", "cts", "tsx", "rs", "toml",
+];
 const GENERATED_FOLDERS: [&str; 5] = ["node_modules", "__pycache__", "target", "dist", "build"];
 
 #[derive(Args)]
@@ -62,25 +64,34 @@ impl Sources {
             return !GENERATED_FOLDERS.contains(&&*name) && !path.join("pyvenv.cfg").exists();
         }
         let extension = path.extension().unwrap_or_default();
-        let added = self.extensions.iter().map(|given| given.trim().trim_start_matches(['*', '.']));
-        added.chain(EXTENSIONS).any(|wanted| extension.eq_ignore_ascii_case(wanted))
+        let added = self
+            .extensions
+            .iter()
+            .map(|given| given.trim().trim_start_matches(['*', '.']));
+        added
+            .chain(EXTENSIONS)
+            .any(|wanted| extension.eq_ignore_ascii_case(wanted))
     }
 
     /// Skips files that vanish meanwhile. It does not follow links to folders, which may form a cycle.
     fn snapshot(&self) -> Result<Snapshot, RunError> {
-        let resolved =
-            |paths: &[PathBuf]| -> Vec<PathBuf> { paths.iter().flat_map(std::fs::canonicalize).collect() };
+        let resolved = |paths: &[PathBuf]| -> Vec<PathBuf> {
+            paths.iter().flat_map(std::fs::canonicalize).collect()
+        };
         let (mut pending, ignored) = (resolved(&self.paths), resolved(&self.ignored));
         let (mut files, mut entries) = (Snapshot::new(), 0);
         while let Some(path) = pending.pop() {
-            let Some(metadata) = path.metadata().ok().filter(|_| !ignored.contains(&path)) else { continue };
+            let Some(metadata) = path.metadata().ok().filter(|_| !ignored.contains(&path)) else {
+                continue;
+            };
             if metadata.is_file() {
                 files.insert(path, (metadata.modified().ok(), metadata.len()));
             } else if !path.is_symlink() {
                 for entry in path.read_dir().into_iter().flatten().flatten() {
                     entries += 1;
                     let is_folder = entry.file_type().is_ok_and(|kind| kind.is_dir());
-                    pending.extend(Some(entry.path()).filter(|path| self.is_watched(path, is_folder)));
+                    pending
+                        .extend(Some(entry.path()).filter(|path| self.is_watched(path, is_folder)));
                 }
             }
             if entries > ENTRIES_MAX {
@@ -98,8 +109,10 @@ impl Sources {
         loop {
             sleep(POLL).await;
             let now = self.snapshot()?;
-            if let Some(path) =
-                now.keys().chain(before.keys()).find(|path| now.get(*path) != before.get(*path))
+            if let Some(path) = now
+                .keys()
+                .chain(before.keys())
+                .find(|path| now.get(*path) != before.get(*path))
             {
                 return Ok(path.clone());
             }
@@ -126,9 +139,9 @@ struct Worker {
 
 impl Worker {
     fn start(command: &[OsString]) -> Result<Self, RunError> {
-        let (program, arguments) = command
-            .split_first()
-            .ok_or("the worker's command is missing. For example, run `muster watch -- python worker.py`.")?;
+        let (program, arguments) = command.split_first().ok_or(
+            "the worker's command is missing. For example, run `muster watch -- python worker.py`.",
+        )?;
         let child = Command::new(program)
             .args(arguments)
             .env("MUSTER_DRAIN_SECONDS", "0")
@@ -191,14 +204,18 @@ async fn supervise(
                 sources.changed_since(&files).await?
             }
         };
-        output::note(&format!("muster: {} changed. Restarting the worker.", changed.display()));
+        output::note(&format!(
+            "muster: {} changed. Restarting the worker.",
+            changed.display()
+        ));
         stop(running).await;
     }
 }
 
 pub(super) async fn run(arguments: Arguments) -> Result<(), RunError> {
     for path in &arguments.sources.paths {
-        path.metadata().map_err(|error| format!("cannot watch {}: {error}", path.display()))?;
+        path.metadata()
+            .map_err(|error| format!("cannot watch {}: {error}", path.display()))?;
     }
     // The worker is in its own process group, so it would not notice that the terminal was closed.
     let mut hangup = signal(SignalKind::hangup())?;

@@ -89,19 +89,30 @@ pub(super) const COLUMNS: &[Column] = &[
 ];
 
 fn limits(rule: &Value) -> String {
-    let sliding = rule["every_ms"].as_i64().map(|ms| format!("in {}", duration(ms)));
+    let sliding = rule["every_ms"]
+        .as_i64()
+        .map(|ms| format!("in {}", duration(ms)));
     let period = sliding.or(rule["every"].as_str().map(|every| format!("a {every}")));
     let all = [
-        rule["running"]
-            .as_u64()
-            .map(|most| if most == 0 { "paused".into() } else { format!("{most} at once") }),
+        rule["running"].as_u64().map(|most| {
+            if most == 0 {
+                "paused".into()
+            } else {
+                format!("{most} at once")
+            }
+        }),
         rule["open"].as_u64().map(|most| format!("{most} open")),
         period.map(|period| format!("{} {period}", shown_tags(&rule["use"]))),
         rule["then"].as_str().map(|then| format!("then {then}")),
         (rule["fair"] == true).then(|| "fair".into()),
-        rule["exceptions"].as_object().map(|exceptions| format!("exceptions: {}", exceptions.len())),
+        rule["exceptions"]
+            .as_object()
+            .map(|exceptions| format!("exceptions: {}", exceptions.len())),
     ];
-    all.into_iter().flatten().collect::<Vec<String>>().join(", ")
+    all.into_iter()
+        .flatten()
+        .collect::<Vec<String>>()
+        .join(", ")
 }
 
 pub(super) async fn run(command: RuleCommand) -> Result<(), RunError> {
@@ -121,7 +132,8 @@ pub(super) async fn run(command: RuleCommand) -> Result<(), RunError> {
             exceptions,
         } => {
             readings.extend(Reading::tags("--match", &["match"], &wanted));
-            let amounts = Some(input::tags_of("--use", &amounts)?).filter(|amounts| !amounts.is_empty());
+            let amounts =
+                Some(input::tags_of("--use", &amounts)?).filter(|amounts| !amounts.is_empty());
             let mut rule = json!({
                 "per": per, "running": running, "use": amounts,
                 "time_zone": time_zone, "then": then, "fair": fair.then_some(true), "exceptions": exceptions,
@@ -141,26 +153,43 @@ pub(super) async fn run(command: RuleCommand) -> Result<(), RunError> {
             }
             (target, Method::PUT, String::new(), Some(rule))
         }
-        RuleCommand::Show { target, value } => {
-            (target, Method::GET, parameter("value", value.as_deref()).replacen('&', "?", 1), None)
-        }
+        RuleCommand::Show { target, value } => (
+            target,
+            Method::GET,
+            parameter("value", value.as_deref()).replacen('&', "?", 1),
+            None,
+        ),
         RuleCommand::Delete(target) => (target, Method::DELETE, String::new(), None),
     };
-    let path = format!("/api/v1/rules/{}{query}", utf8_percent_encode(&target.name, NON_ALPHANUMERIC));
-    let owner = target.owner.as_deref().map(|owner| ("x-user-id", owner.trim()));
+    let path = format!(
+        "/api/v1/rules/{}{query}",
+        utf8_percent_encode(&target.name, NON_ALPHANUMERIC)
+    );
+    let owner = target
+        .owner
+        .as_deref()
+        .map(|owner| ("x-user-id", owner.trim()));
     let client = target.server.client()?;
     let mut stored = Value::Null;
     if readings.iter().any(Reading::has_changed) {
-        let (status, answer) = client.send_with(Method::GET, &path, owner.as_slice(), None).await?;
+        let (status, answer) = client
+            .send_with(Method::GET, &path, owner.as_slice(), None)
+            .await?;
         match read_data(status, &answer) {
-            Err(RequestError::Refused { status: 403 | 404, .. }) => {}
+            Err(RequestError::Refused {
+                status: 403 | 404, ..
+            }) => {}
             found => stored = found?,
         }
     }
     if let Some(rule) = &mut body {
-        readings.into_iter().try_for_each(|reading| reading.write(rule, &stored))?;
+        readings
+            .into_iter()
+            .try_for_each(|reading| reading.write(rule, &stored))?;
     }
-    let (status, answer) = client.send_with(method, &path, owner.as_slice(), body.as_ref()).await?;
+    let (status, answer) = client
+        .send_with(method, &path, owner.as_slice(), body.as_ref())
+        .await?;
     let answer = read_data(status, &answer)?;
     note_warnings(&answer);
     print(&serde_json::to_string_pretty(&answer)?);

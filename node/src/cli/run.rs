@@ -46,15 +46,29 @@ pub(super) struct RunArguments {
 }
 
 pub(super) async fn run(
-    RunArguments { target, text, conversation, files, save_to, user, url }: RunArguments,
+    RunArguments {
+        target,
+        text,
+        conversation,
+        files,
+        save_to,
+        user,
+        url,
+    }: RunArguments,
 ) -> Result<(), RunError> {
-    let client = Client::new(&url.unwrap_or_else(settings::url), &settings::key("MUSTER_CLIENT_KEY")?)?;
+    let client = Client::new(
+        &url.unwrap_or_else(settings::url),
+        &settings::key("MUSTER_CLIENT_KEY")?,
+    )?;
     let text = input::text_or_stdin(&text.join(" "))?;
     let mut submission = client.submit(&target, text).field("external_client", user);
     for path in files {
         submission = submission.file(&Box::pin(client.upload(Upload::path(path))).await?);
     }
-    let task = conversation.iter().fold(submission, |submission, name| submission.conversation(name)).await?;
+    let task = conversation
+        .iter()
+        .fold(submission, |submission, name| submission.conversation(name))
+        .await?;
     let mut reader = Reader {
         task,
         printer: Printer::new(false),
@@ -76,7 +90,11 @@ pub(super) async fn run(
         return Ok(());
     }
     let cancelled = tokio::time::timeout(CANCEL_WITHIN, reader.task.cancel()).await;
-    let outcome = if matches!(cancelled, Ok(Ok(()))) { "was cancelled" } else { "could not be cancelled" };
+    let outcome = if matches!(cancelled, Ok(Ok(()))) {
+        "was cancelled"
+    } else {
+        "could not be cancelled"
+    };
     Err(format!("task {} {outcome}", reader.task.id).into())
 }
 
@@ -84,7 +102,12 @@ pub(super) async fn run(
 async fn hint_if_unserved(client: &Client, target: &str) {
     tokio::time::sleep(HINT_AFTER).await;
     // Agents that are online come first, so one is enough.
-    if client.agents(target).limit(1).await.is_ok_and(|best| best.iter().all(|agent| !agent.online)) {
+    if client
+        .agents(target)
+        .limit(1)
+        .await
+        .is_ok_and(|best| best.iter().all(|agent| !agent.online))
+    {
         output::note(&format!(
             "No worker for \"{target}\" is online. The task will wait for a worker. Press Ctrl-C to \
              cancel the task."
@@ -107,7 +130,10 @@ struct Reader {
 impl Reader {
     async fn follow(&mut self) -> Result<(), RunError> {
         let mut parts = Box::pin(stream::try_unfold(self.task.parts(), async |mut parts| {
-            parts.next().await.map(|part| part.map(|part| (part, parts)))
+            parts
+                .next()
+                .await
+                .map(|part| part.map(|part| (part, parts)))
         }));
         // Not before the first question: reading the terminal would stop a command in the background.
         let mut lines = None;
@@ -135,23 +161,30 @@ impl Reader {
 
     fn show(&mut self, part: &Value) -> Result<(), RunError> {
         match part["type"].as_str().unwrap_or_default() {
-            "text" if part["parent"].is_null() => {
-                self.print(part["seq"].as_u64().unwrap_or_default(), text(&part["text"]))?
-            }
-            "file" if part["parent"].is_null() => self
-                .files
-                .push((part["seq"].as_u64().unwrap_or_default(), serde_json::from_value(part.clone())?)),
+            "text" if part["parent"].is_null() => self.print(
+                part["seq"].as_u64().unwrap_or_default(),
+                text(&part["text"]),
+            )?,
+            "file" if part["parent"].is_null() => self.files.push((
+                part["seq"].as_u64().unwrap_or_default(),
+                serde_json::from_value(part.clone())?,
+            )),
             "restart" => self.restart(part["keep_seq"].as_u64().unwrap_or_default())?,
             "wait" => {
                 let is_asking = !self.questions.is_empty();
-                self.questions.extend(part["questions"].as_array().into_iter().flatten().cloned());
+                self.questions
+                    .extend(part["questions"].as_array().into_iter().flatten().cloned());
                 if !is_asking {
                     self.ask();
                 }
             }
             "answer" => {
-                let was_asked = self.questions.front().is_some_and(|asked| asked["id"] == part["question"]);
-                self.questions.retain(|question| question["id"] != part["question"]);
+                let was_asked = self
+                    .questions
+                    .front()
+                    .is_some_and(|asked| asked["id"] == part["question"]);
+                self.questions
+                    .retain(|question| question["id"] != part["question"]);
                 if was_asked {
                     self.printer.note("The question was answered elsewhere.");
                     self.ask();
@@ -177,7 +210,8 @@ impl Reader {
         if self.texts.last().is_none_or(|(seq, _)| *seq <= keep_seq) {
             return Ok(());
         }
-        self.printer.note("A new attempt starts over. Ignore the output so far.");
+        self.printer
+            .note("A new attempt starts over. Ignore the output so far.");
         if !self.printer.start_over() {
             return Err(format!(
                 "the task restarted its output. Discard the text printed so far. To get the new output, run \
@@ -186,7 +220,9 @@ impl Reader {
             )
             .into());
         }
-        let mut kept = std::mem::take(&mut self.texts).into_iter().filter(|(seq, _)| *seq <= keep_seq);
+        let mut kept = std::mem::take(&mut self.texts)
+            .into_iter()
+            .filter(|(seq, _)| *seq <= keep_seq);
         kept.try_for_each(|(seq, text)| self.print(seq, text))
     }
 
@@ -204,15 +240,19 @@ impl Reader {
     }
 
     fn ask(&mut self) {
-        let Some(question) = self.questions.front() else { return };
+        let Some(question) = self.questions.front() else {
+            return;
+        };
         let prompt = text(question.get("prompt").unwrap_or(&question["id"]));
         let form = match question.get("schema") {
             _ if question["kind"] == "approval" => " [y/n]".to_owned(),
             Some(schema) => format!(" {schema}"),
             None => String::new(),
         };
-        let default =
-            question.get("default").map(|default| format!(" (default: {default})")).unwrap_or_default();
+        let default = question
+            .get("default")
+            .map(|default| format!(" (default: {default})"))
+            .unwrap_or_default();
         self.printer.note(&format!("? {prompt}{form}{default}"));
     }
 
@@ -222,7 +262,9 @@ impl Reader {
         {
             match self.task.answer(&text(&question["id"]), value).await {
                 // The stream is about to report the other answer, or the task's end.
-                Err(error) if matches!(error.code(), Some("already_answered" | "task_not_active")) => {
+                Err(error)
+                    if matches!(error.code(), Some("already_answered" | "task_not_active")) =>
+                {
                     return Ok(());
                 }
                 answered => answered?,

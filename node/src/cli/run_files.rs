@@ -12,11 +12,18 @@ const NAME_BYTES_MAX: usize = 200;
 
 /// A worker chooses the name, so it must not lead out of the folder or make a hidden file.
 fn safe_name(name: &str) -> String {
-    let name = name.replace(|letter: char| letter.is_control() || "/\\".contains(letter), "_");
+    let name = name.replace(
+        |letter: char| letter.is_control() || "/\\".contains(letter),
+        "_",
+    );
     // The end has the extension.
     let name = name[name.ceil_char_boundary(name.len().saturating_sub(NAME_BYTES_MAX))..]
         .trim_start_matches(['.', ' ']);
-    if name.is_empty() { "file".into() } else { name.into() }
+    if name.is_empty() {
+        "file".into()
+    } else {
+        name.into()
+    }
 }
 
 /// Never the path of an existing file.
@@ -31,7 +38,11 @@ fn free_path(folder: &Path, name: &str) -> PathBuf {
     path
 }
 
-pub(super) async fn deliver(client: &Client, file: &File, folder: Option<&Path>) -> Result<(), RunError> {
+pub(super) async fn deliver(
+    client: &Client,
+    file: &File,
+    folder: Option<&Path>,
+) -> Result<(), RunError> {
     let is_stored = file.url.starts_with("muster:file:");
     let is_inline = file.url.starts_with("data:");
     let name = safe_name(&file.name);
@@ -43,7 +54,9 @@ pub(super) async fn deliver(client: &Client, file: &File, folder: Option<&Path>)
             format!("Saved {}", path.display())
         }
         None if is_stored => format!("File {name}: {}", Box::pin(client.file_url(file)).await?),
-        None if is_inline => format!("File {name} was not saved. Use --save-to FOLDER to save files."),
+        None if is_inline => {
+            format!("File {name} was not saved. Use --save-to FOLDER to save files.")
+        }
         None => format!("File {name}: {}", file.url),
     };
     output::note(&output::printable(&note));
@@ -60,9 +73,15 @@ mod tests {
             ["../../a\nb.txt", ".env", "..", "Grüße.pdf"].map(safe_name),
             ["_.._a_b.txt", "env", "file", "Grüße.pdf"]
         );
-        assert_eq!(safe_name(&format!("{}.pdf", "ü".repeat(300))), format!("{}.pdf", "ü".repeat(98)));
+        assert_eq!(
+            safe_name(&format!("{}.pdf", "ü".repeat(300))),
+            format!("{}.pdf", "ü".repeat(98))
+        );
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("a.txt"), "").unwrap();
-        assert_eq!(free_path(folder.path(), "a.txt"), folder.path().join("a-2.txt"));
+        assert_eq!(
+            free_path(folder.path(), "a.txt"),
+            folder.path().join("a-2.txt")
+        );
     }
 }

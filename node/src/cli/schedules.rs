@@ -126,7 +126,9 @@ pub(super) const COLUMNS: &[Column] = &[
 ];
 
 fn schedule_id(text: &str) -> Result<ScheduleId, &'static str> {
-    text.trim().parse().map_err(|_| "must be an id from `muster schedules`")
+    text.trim()
+        .parse()
+        .map_err(|_| "must be an id from `muster schedules`")
 }
 
 /// A schedule by its name, and the client that it belongs to.
@@ -139,11 +141,23 @@ struct Named {
 impl Named {
     fn path(&self, suffix: &str) -> String {
         let escaped = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
-        let query = self.end_user.as_deref().map(|user| format!("?external_client={}", escaped(user)));
-        format!("/api/v1/schedules/{}{suffix}{}", escaped(&self.name), query.unwrap_or_default())
+        let query = self
+            .end_user
+            .as_deref()
+            .map(|user| format!("?external_client={}", escaped(user)));
+        format!(
+            "/api/v1/schedules/{}{suffix}{}",
+            escaped(&self.name),
+            query.unwrap_or_default()
+        )
     }
 
-    async fn send(&self, method: Method, suffix: &str, body: Option<&Value>) -> Result<Value, RunError> {
+    async fn send(
+        &self,
+        method: Method,
+        suffix: &str,
+        body: Option<&Value>,
+    ) -> Result<Value, RunError> {
         let path = self.path(suffix);
         let error = match self.client.send(method, &path, body).await {
             Ok(answer) => return Ok(answer),
@@ -151,11 +165,16 @@ impl Named {
         };
         // The usual advice is about --token and ids.
         let advice = match &error {
-            RequestError::Refused { status: 401 | 403, .. } => {
+            RequestError::Refused {
+                status: 401 | 403, ..
+            } => {
                 "Set MUSTER_CLIENT_KEY to a key of the agent that created the schedule. The key needs the \
                  `read` scope to view the schedule, and the `write` scope to change or run it."
             }
-            RequestError::Refused { status: 404, message } if message.starts_with("NOT_FOUND") => {
+            RequestError::Refused {
+                status: 404,
+                message,
+            } if message.starts_with("NOT_FOUND") => {
                 "Check the schedule's name. If the name is correct, check --end-user and MUSTER_CLIENT_KEY. \
                  You can also pass --id with an id from `muster schedules`."
             }
@@ -166,19 +185,38 @@ impl Named {
 }
 
 impl Target {
-    async fn send(self, method: Method, suffix: &str, body: Option<&Value>) -> Result<Value, RunError> {
-        let Self { name, end_user, id, server } = self;
+    async fn send(
+        self,
+        method: Method,
+        suffix: &str,
+        body: Option<&Value>,
+    ) -> Result<Value, RunError> {
+        let Self {
+            name,
+            end_user,
+            id,
+            server,
+        } = self;
         if let Some(id) = id {
             let client = server.client()?;
-            return Ok(client.send(method, &format!("/api/v1/admin/schedules/{id}{suffix}"), body).await?);
+            return Ok(client
+                .send(
+                    method,
+                    &format!("/api/v1/admin/schedules/{id}{suffix}"),
+                    body,
+                )
+                .await?);
         }
         let client = as_client(server.url, server.ca.as_deref()).map_err(|error| {
             format!(
                 "{error} To use a user token or the operator token instead, select the schedule with --id."
             )
         })?;
-        let named =
-            Named { client, name: name.ok_or("no schedule was specified. Pass a name or --id.")?, end_user };
+        let named = Named {
+            client,
+            name: name.ok_or("no schedule was specified. Pass a name or --id.")?,
+            end_user,
+        };
         named.send(method, suffix, body).await
     }
 }
@@ -200,28 +238,50 @@ async fn set(declared: Declaration) -> Result<Value, RunError> {
     if let Some(latest) = declared.latest {
         request["latest_ms"] = latest.into();
     }
-    let named = Named { client, name: declared.name, end_user: declared.end_user };
+    let named = Named {
+        client,
+        name: declared.name,
+        end_user: declared.end_user,
+    };
     let readings = [
-        declared.every.map(|text| Reading::duration("--every", &["every_ms"], &text)),
-        declared.late.map(|text| Reading::duration("--late", &["late_ms"], &text)),
-        declared.spread.map(|text| Reading::duration("--spread", &["spread_ms"], &text)),
+        declared
+            .every
+            .map(|text| Reading::duration("--every", &["every_ms"], &text)),
+        declared
+            .late
+            .map(|text| Reading::duration("--late", &["late_ms"], &text)),
+        declared
+            .spread
+            .map(|text| Reading::duration("--spread", &["spread_ms"], &text)),
         Reading::tags("--tag", &["task", "tags"], &declared.tags),
     ];
     let mut stored = Value::Null;
     if readings.iter().flatten().any(Reading::has_changed) {
         match named.client.send(Method::GET, &named.path(""), None).await {
-            Err(RequestError::Refused { status: 401 | 403 | 404, .. }) => {}
+            Err(RequestError::Refused {
+                status: 401 | 403 | 404,
+                ..
+            }) => {}
             found => stored = found?,
         }
     }
-    readings.into_iter().flatten().try_for_each(|reading| reading.write(&mut request, &stored))?;
-    named.send(Method::PUT, "", Some(&request)).await.inspect(note_warnings)
+    readings
+        .into_iter()
+        .flatten()
+        .try_for_each(|reading| reading.write(&mut request, &stored))?;
+    named
+        .send(Method::PUT, "", Some(&request))
+        .await
+        .inspect(note_warnings)
 }
 
 fn report(run: &Value) -> Result<(), RunError> {
-    let [outcome, task, reason] = ["outcome", "task_id", "reason"].map(|field| output::text(&run[field]));
+    let [outcome, task, reason] =
+        ["outcome", "task_id", "reason"].map(|field| output::text(&run[field]));
     if outcome != "started" {
-        return Err(format!("the schedule did not start a task. This run was {outcome}: {reason}").into());
+        return Err(
+            format!("the schedule did not start a task. This run was {outcome}: {reason}").into(),
+        );
     }
     print(&task);
     Ok(())
@@ -235,7 +295,9 @@ pub(super) async fn run(command: ScheduleCommand) -> Result<(), RunError> {
         }
         ScheduleCommand::Show(target) => (target, Method::GET, None),
         ScheduleCommand::Pause(target) => (target, Method::PATCH, Some(json!({ "paused": true }))),
-        ScheduleCommand::Resume(target) => (target, Method::PATCH, Some(json!({ "paused": false }))),
+        ScheduleCommand::Resume(target) => {
+            (target, Method::PATCH, Some(json!({ "paused": false })))
+        }
         ScheduleCommand::Delete(target) => (target, Method::DELETE, None),
     };
     print_json(&Box::pin(target.send(method, "", body.as_ref())).await?)

@@ -34,7 +34,15 @@ pub(super) struct Arguments {
 }
 
 pub(super) async fn run(
-    Arguments { agent, kind, text, payload, key, json, server }: Arguments,
+    Arguments {
+        agent,
+        kind,
+        text,
+        payload,
+        key,
+        json,
+        server,
+    }: Arguments,
 ) -> Result<(), RunError> {
     let client = server.client()?;
     let payload: Value = match payload {
@@ -50,12 +58,20 @@ pub(super) async fn run(
             client.envelope(&path).await.map_err(with_advice)?["data"]["id"].clone()
         }
     };
-    let message = json!({ "to_agent_id": recipient, "type": kind, "payload": payload, "dedup_key": key });
-    let receipt = client.send(Method::POST, "/api/v1/messages", Some(&message)).await.map_err(with_advice)?;
+    let message =
+        json!({ "to_agent_id": recipient, "type": kind, "payload": payload, "dedup_key": key });
+    let receipt = client
+        .send(Method::POST, "/api/v1/messages", Some(&message))
+        .await
+        .map_err(with_advice)?;
     if json {
         print(&output::json_array(vec![receipt]));
     } else {
-        let done = if receipt["deduplicated"] == true { "Already sent as" } else { "Sent" };
+        let done = if receipt["deduplicated"] == true {
+            "Already sent as"
+        } else {
+            "Sent"
+        };
         print(&format!("{done} message {}", output::text(&receipt["id"])));
     }
     Ok(())

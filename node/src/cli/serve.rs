@@ -31,7 +31,10 @@ pub(super) async fn run(config: Config) -> Result<(), RunError> {
     let connections_max = config.limits.connections_max;
     let low_limit = raise_descriptors().filter(|limit| *limit < connections_max as u64);
     let (node, stop) = Box::pin(start(config, config::operator_token())).await?;
-    let new_token = node.new_operator_token.as_ref().map(|token| operator_token::hand_over(token, &data_dir));
+    let new_token = node
+        .new_operator_token
+        .as_ref()
+        .map(|token| operator_token::hand_over(token, &data_dir));
     let token = operator_token::location(&data_dir);
     if !banner_only {
         if let Some(open_files_max) = low_limit {
@@ -67,7 +70,10 @@ pub(super) async fn start(
     Ok((node, stop))
 }
 
-pub(super) async fn until_stopped(node: Node, stop: impl Future<Output = ()>) -> Result<(), RunError> {
+pub(super) async fn until_stopped(
+    node: Node,
+    stop: impl Future<Output = ()>,
+) -> Result<(), RunError> {
     tokio::select! {
         () = node.failed() => Err("the node stopped because its internal actors kept crashing. Look for the cause in the log, \
              and restart the node.".into()),
@@ -82,7 +88,8 @@ pub(super) async fn until_stopped(node: Node, stop: impl Future<Output = ()>) ->
 }
 
 fn banner(node: &Node, low_limit: Option<u64>, token: &str) -> String {
-    let limit = low_limit.map(|limit| format!(" (limited to {limit} open files: see `muster doctor`)"));
+    let limit =
+        low_limit.map(|limit| format!(" (limited to {limit} open files: see `muster doctor`)"));
     format!(
         "Muster {} is serving at {}{}\nConsole: {} (sign in with the token below)\n{token}",
         env!("CARGO_PKG_VERSION"),

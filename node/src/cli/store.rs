@@ -63,7 +63,12 @@ pub(super) struct StoreSettings {
 
 impl StoreSettings {
     fn load(self) -> Result<Config, RunError> {
-        Ok(Serve { config: self.config, set: self.set, ..Serve::default() }.load()?)
+        Ok(Serve {
+            config: self.config,
+            set: self.set,
+            ..Serve::default()
+        }
+        .load()?)
     }
 }
 
@@ -91,7 +96,9 @@ fn location<'a>(flag: &str, text: &'a str, config: &'a Config) -> Result<Locatio
         || url.contains("dbname=")
         || url.contains("host=");
     if url.is_empty() || is_meant_as_database && !Path::new(text).is_dir() {
-        return Err(format!("{flag} must be a folder, or a URL that begins with postgres://").into());
+        return Err(
+            format!("{flag} must be a folder, or a URL that begins with postgres://").into(),
+        );
     }
     check_name(Path::new(text)).map_err(|error| problem(error).replace("store.data_dir", flag))?;
     Ok(Location::Folder(Path::new(text)))
@@ -99,17 +106,26 @@ fn location<'a>(flag: &str, text: &'a str, config: &'a Config) -> Result<Locatio
 
 /// Names the damaged rows of a store, if it has any.
 pub(super) fn describe(damage: &BTreeSet<Damage>) -> Option<String> {
-    let named: Vec<String> = damage.iter().take(DAMAGE_NAMED_MAX).map(ToString::to_string).collect();
+    let named: Vec<String> = damage
+        .iter()
+        .take(DAMAGE_NAMED_MAX)
+        .map(ToString::to_string)
+        .collect();
     match damage.len() - named.len() {
         _ if named.is_empty() => None,
         0 => Some(format!("damaged rows in {}", named.join(", "))),
-        others => Some(format!("damaged rows in {}, and {others} more", named.join(", "))),
+        others => Some(format!(
+            "damaged rows in {}, and {others} more",
+            named.join(", ")
+        )),
     }
 }
 
 pub(super) async fn run(command: StoreCommand) -> Result<(), RunError> {
     match command {
-        StoreCommand::Copy { from, to, settings } => copy_store(&from, &to, &settings.load()?).await,
+        StoreCommand::Copy { from, to, settings } => {
+            copy_store(&from, &to, &settings.load()?).await
+        }
         StoreCommand::Index(settings) => index(&settings.load()?).await,
         StoreCommand::Finalize(settings) => finalize(&settings.load()?).await,
         StoreCommand::MarkRestored(settings) => {
@@ -117,8 +133,9 @@ pub(super) async fn run(command: StoreCommand) -> Result<(), RunError> {
         }
         StoreCommand::Distribute(settings) => {
             let config = settings.load()?;
-            let workers =
-                Box::pin(distribute(&config.store.postgres().ok_or(NO_URL)?)).await.map_err(problem)?;
+            let workers = Box::pin(distribute(&config.store.postgres().ok_or(NO_URL)?))
+                .await
+                .map_err(problem)?;
             print(&format!(
                 "Task streams are distributed. Workers: {workers}. You do not need to reconfigure or \
                  restart the Muster nodes."
@@ -134,7 +151,11 @@ async fn finalize(config: &Config) -> Result<(), RunError> {
     }
     let finalized = match config.store.postgres() {
         Some(settings) => {
-            Box::pin(muster_store::postgres::upgrade::finalize(&settings, &config.limits)).await
+            Box::pin(muster_store::postgres::upgrade::finalize(
+                &settings,
+                &config.limits,
+            ))
+            .await
         }
         None => muster_store::sqlite::finalize(&config.store.data_dir),
     };
@@ -161,7 +182,9 @@ async fn index(config: &Config) -> Result<(), RunError> {
 
 async fn copy_store(from: &str, to: &str, config: &Config) -> Result<(), RunError> {
     if from == to {
-        return Err("--from and --to refer to the same store. Set --to to a different, empty store.".into());
+        return Err(
+            "--from and --to refer to the same store. Set --to to a different, empty store.".into(),
+        );
     }
     let from = location("--from", from, config)?;
     let to = location("--to", to, config)?;
@@ -173,13 +196,25 @@ async fn copy_store(from: &str, to: &str, config: &Config) -> Result<(), RunErro
             output::note(&format!("{table}: {rows} of {total} rows"));
         }
     };
-    let Copied { rows, ledger, damage, is_source_marked } =
-        Box::pin(copy::copy(from, to, &show)).await.map_err(problem)?;
+    let Copied {
+        rows,
+        ledger,
+        damage,
+        is_source_marked,
+    } = Box::pin(copy::copy(from, to, &show))
+        .await
+        .map_err(problem)?;
     let is_balanced =
         ledger.unbalanced_entries == 0 && ledger.mismatched_accounts == 0 && ledger.sum_micros == 0;
-    let verdict = if is_balanced { "balances" } else { "does NOT balance (the source has the same problem)" };
+    let verdict = if is_balanced {
+        "balances"
+    } else {
+        "does NOT balance (the source has the same problem)"
+    };
     let setting = match to {
-        Location::Folder(folder) => format!("--data-dir {}, and without store.url", folder.display()),
+        Location::Folder(folder) => {
+            format!("--data-dir {}, and without store.url", folder.display())
+        }
         Location::Postgres(_) => "store.url set to that database".into(),
     };
     print(&format!(

@@ -62,43 +62,85 @@ pub(super) struct Target {
 }
 
 pub(super) fn task_id(text: &str) -> Result<TaskId, &'static str> {
-    text.trim().parse().map_err(|_| "must be an id from `muster tasks`")
+    text.trim()
+        .parse()
+        .map_err(|_| "must be an id from `muster tasks`")
 }
 
 pub(super) async fn run(command: TaskCommand) -> Result<(), RunError> {
     let (target, action, done, body) = match command {
         TaskCommand::Show(Target { id, json, server }) => {
-            let mut answer = server.client()?.envelope(&format!("/api/v1/admin/tasks/{id}")).await?;
+            let mut answer = server
+                .client()?
+                .envelope(&format!("/api/v1/admin/tasks/{id}"))
+                .await?;
             let now = output::timestamp(&answer["meta"]["timestamp"]).unwrap_or_default();
             let task = answer["data"].take();
-            print(&if json { output::json_array(vec![task]) } else { task_report::render(&task, now) });
+            print(&if json {
+                output::json_array(vec![task])
+            } else {
+                task_report::render(&task, now)
+            });
             return Ok(());
         }
         TaskCommand::Watch { target, after } => {
             return watch::run(&target.server.client()?, target.id, after, target.json).await;
         }
         TaskCommand::Delete(Target { id, json, server }) => {
-            let removed = server.client()?.send(Method::DELETE, &format!("/api/v1/tasks/{id}"), None).await?;
-            print(&if json { output::json_array(vec![removed]) } else { format!("Deleted task {id}") });
+            let removed = server
+                .client()?
+                .send(Method::DELETE, &format!("/api/v1/tasks/{id}"), None)
+                .await?;
+            print(&if json {
+                output::json_array(vec![removed])
+            } else {
+                format!("Deleted task {id}")
+            });
             return Ok(());
         }
-        TaskCommand::Cancel { target, descendants } => (
+        TaskCommand::Cancel {
+            target,
+            descendants,
+        } => (
             target,
             "cancel",
             "Cancelled",
-            if descendants { json!({ "descendants": true }) } else { json!({}) },
+            if descendants {
+                json!({ "descendants": true })
+            } else {
+                json!({})
+            },
         ),
         TaskCommand::Retry { target, from } => {
-            let from = from.map(|from| from.parse::<u32>().map_or(json!(from), |number| json!(number)));
-            (target, "retry", "Retried as", from.map_or(json!({}), |from| json!({ "from": from })))
+            let from = from.map(|from| {
+                from.parse::<u32>()
+                    .map_or(json!(from), |number| json!(number))
+            });
+            (
+                target,
+                "retry",
+                "Retried as",
+                from.map_or(json!({}), |from| json!({ "from": from })),
+            )
         }
-        TaskCommand::Reassign { target, agent } => {
-            (target, "reassign", "Reassigned", json!({ "provider_agent_id": agent }))
-        }
+        TaskCommand::Reassign { target, agent } => (
+            target,
+            "reassign",
+            "Reassigned",
+            json!({ "provider_agent_id": agent }),
+        ),
     };
     let path = format!("/api/v1/admin/tasks/{}/{action}", target.id);
-    let task = target.server.client()?.send(Method::POST, &path, Some(&body)).await?;
-    let done = if task["existed"] == true { "Already retried as" } else { done };
+    let task = target
+        .server
+        .client()?
+        .send(Method::POST, &path, Some(&body))
+        .await?;
+    let done = if task["existed"] == true {
+        "Already retried as"
+    } else {
+        done
+    };
     if target.json {
         print(&output::json_array(vec![task]));
     } else {

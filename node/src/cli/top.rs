@@ -63,7 +63,9 @@ pub(super) async fn run(arguments: TopArguments) -> Result<(), RunError> {
 }
 
 async fn redraw(client: &HttpClient, mut shown: String, interval: u64) -> Result<(), RunError> {
-    while output::write(&format!("{CLEAR_SCREEN}{shown}\n\nUpdated every {interval}s; Ctrl-C exits.\n")) {
+    while output::write(&format!(
+        "{CLEAR_SCREEN}{shown}\n\nUpdated every {interval}s; Ctrl-C exits.\n"
+    )) {
         tokio::time::sleep(Duration::from_secs(interval)).await;
         shown = match screen(client).await {
             Err(error) if error.is_transient() => output::printable(&format!("{error}; retrying")),
@@ -77,7 +79,9 @@ async fn redraw(client: &HttpClient, mut shown: String, interval: u64) -> Result
 async fn snapshot(client: &HttpClient) -> Result<(Value, Listing), RequestError> {
     let totals = client.envelope("/api/v1/admin/overview").await?["data"].take();
     let mut queues = lists::fetch(client, "queues", "", QUEUES_MAX).await?;
-    queues.rows.sort_by_key(|queue| std::cmp::Reverse(queue["waiting"].as_u64()));
+    queues
+        .rows
+        .sort_by_key(|queue| std::cmp::Reverse(queue["waiting"].as_u64()));
     Ok((totals, queues))
 }
 
@@ -85,7 +89,11 @@ async fn screen(client: &HttpClient) -> Result<String, RequestError> {
     let (totals, mut queues) = snapshot(client).await?;
     let count = |name: &str| totals[name].as_i64().unwrap_or(0);
     let mut lines = vec![
-        format!("Agents       {} of {} online", count("agents_online"), count("agents")),
+        format!(
+            "Agents       {} of {} online",
+            count("agents_online"),
+            count("agents")
+        ),
         format!("Connections  {}", count("connections")),
         format!(
             "Tasks        {} pending, {} in progress, {} stuck",
@@ -98,18 +106,34 @@ async fn screen(client: &HttpClient) -> Result<String, RequestError> {
             count("tasks_waiting"),
             output::duration(count("queue_age_ms"))
         ),
-        format!("Parked       {} waiting for input, tasks or time", count("tasks_parked")),
-        format!("Messages     {} waiting, {} dead letters", count("messages_waiting"), count("dead_letters")),
+        format!(
+            "Parked       {} waiting for input, tasks or time",
+            count("tasks_parked")
+        ),
+        format!(
+            "Messages     {} waiting, {} dead letters",
+            count("messages_waiting"),
+            count("dead_letters")
+        ),
         format!("Webhooks     {} due", count("webhooks_due")),
     ];
     queues.rows.truncate(ROWS);
     if !queues.rows.is_empty() {
-        lines.push(format!("\n{}", output::table(QUEUES, &queues.rows, queues.now)));
+        lines.push(format!(
+            "\n{}",
+            output::table(QUEUES, &queues.rows, queues.now)
+        ));
     }
-    for (figure, filter) in [("tasks_stuck", "&status=stuck"), ("tasks_parked", "&status=parked")] {
+    for (figure, filter) in [
+        ("tasks_stuck", "&status=stuck"),
+        ("tasks_parked", "&status=parked"),
+    ] {
         if count(figure) > 0 {
             let tasks = lists::fetch(client, "tasks", filter, ROWS).await?;
-            lines.push(format!("\n{}", output::table(lists::TASKS, &tasks.rows, tasks.now)));
+            lines.push(format!(
+                "\n{}",
+                output::table(lists::TASKS, &tasks.rows, tasks.now)
+            ));
         }
     }
     Ok(lines.join("\n"))

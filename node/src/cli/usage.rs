@@ -42,13 +42,31 @@ pub(super) struct Arguments {
 }
 
 pub(super) async fn run(
-    Arguments { per, every, tags, since, before, json, server }: Arguments,
+    Arguments {
+        per,
+        every,
+        tags,
+        since,
+        before,
+        json,
+        server,
+    }: Arguments,
 ) -> Result<(), RunError> {
     let tags = Some(Value::from(input::tags_of("--tag", &tags)?).to_string());
-    let fields = [("since", Some(since)), ("before", before), ("per", per), ("every", every), ("tags", tags)];
-    let query: String = fields.iter().map(|(name, value)| parameter(name, value.as_deref())).collect();
+    let fields = [
+        ("since", Some(since)),
+        ("before", before),
+        ("per", per),
+        ("every", every),
+        ("tags", tags),
+    ];
+    let query: String = fields
+        .iter()
+        .map(|(name, value)| parameter(name, value.as_deref()))
+        .collect();
     let path = format!("/api/v1/usage{}", query.replacen('&', "?", 1));
-    let sums: Vec<Value> = serde_json::from_value(server.client()?.send(Method::GET, &path, None).await?)?;
+    let sums: Vec<Value> =
+        serde_json::from_value(server.client()?.send(Method::GET, &path, None).await?)?;
     if json {
         print(&output::json_array(sums));
         return Ok(());
@@ -58,6 +76,10 @@ pub(super) async fn run(
         let amounts = sum["amounts"].as_object().into_iter().flatten();
         amounts.map(|(meter, amount)| json!({ "at": sum["at"], "value": sum["value"], "meter": meter, "amount": amount }))
     });
-    print(&output::table(COLUMNS, &rows.collect::<Vec<_>>(), Timestamp::default()));
+    print(&output::table(
+        COLUMNS,
+        &rows.collect::<Vec<_>>(),
+        Timestamp::default(),
+    ));
     Ok(())
 }

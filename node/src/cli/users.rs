@@ -97,15 +97,31 @@ pub(super) enum TokenCommand {
 pub(super) async fn user(command: UserCommand) -> Result<(), RunError> {
     match command {
         UserCommand::Create { name, server } => {
-            show(&server, Method::POST, "/api/v1/admin/users", Some(json!({ "name": name }))).await
+            show(
+                &server,
+                Method::POST,
+                "/api/v1/admin/users",
+                Some(json!({ "name": name })),
+            )
+            .await
         }
         UserCommand::Delete { user, server } => {
             super::actions::erase(&server, "admin/users", user.trim(), &[]).await
         }
         UserCommand::List { server } => show_all(&server, "/api/v1/admin/users").await,
-        UserCommand::Status { user, status, server } => {
+        UserCommand::Status {
+            user,
+            status,
+            server,
+        } => {
             let path = format!("/api/v1/admin/users/{}/status", segment(&user));
-            show(&server, Method::PUT, &path, Some(json!({ "status": status }))).await
+            show(
+                &server,
+                Method::PUT,
+                &path,
+                Some(json!({ "status": status })),
+            )
+            .await
         }
     }
 }
@@ -119,9 +135,20 @@ pub(super) async fn token(command: TokenCommand) -> Result<(), RunError> {
         TokenCommand::Create { user, new, server } => {
             show(&server, Method::POST, &tokens_of(&user), Some(new.body()?)).await
         }
-        TokenCommand::List { user, server } => show(&server, Method::GET, &tokens_of(&user), None).await,
-        TokenCommand::Revoke { user, token_id, derived, server } => {
-            let path = format!("{}/{}?derived={derived}", tokens_of(&user), segment(&token_id));
+        TokenCommand::List { user, server } => {
+            show(&server, Method::GET, &tokens_of(&user), None).await
+        }
+        TokenCommand::Revoke {
+            user,
+            token_id,
+            derived,
+            server,
+        } => {
+            let path = format!(
+                "{}/{}?derived={derived}",
+                tokens_of(&user),
+                segment(&token_id)
+            );
             show(&server, Method::DELETE, &path, None).await
         }
     }

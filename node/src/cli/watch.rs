@@ -10,7 +10,9 @@ use muster_agents::http_client::HttpClient;
 use muster_agents::sse::Event;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::generation::split_event_id;
-use muster_protocol::wire::topic::event::{STREAM_CHUNK, STREAM_DONE, STREAM_ERROR, STREAM_RESTART};
+use muster_protocol::wire::topic::event::{
+    STREAM_CHUNK, STREAM_DONE, STREAM_ERROR, STREAM_RESTART,
+};
 use serde_json::json;
 
 use super::{RunError, asked_to_stop, output};
@@ -36,7 +38,11 @@ pub(super) struct Printer {
 
 fn output_file() -> Option<(File, u64)> {
     let file = File::from(std::io::stdout().as_fd().try_clone_to_owned().ok()?);
-    let length = file.metadata().ok().filter(std::fs::Metadata::is_file)?.len();
+    let length = file
+        .metadata()
+        .ok()
+        .filter(std::fs::Metadata::is_file)?
+        .len();
     Some((file, length))
 }
 
@@ -85,7 +91,10 @@ async fn follow(
     while failures < RECONNECTS_MAX {
         match client.events(&path, position).await {
             Ok(mut events) => {
-                while let Some(event) = events.next().await.filter(|event| event.name != "stream.interrupted")
+                while let Some(event) = events
+                    .next()
+                    .await
+                    .filter(|event| event.name != "stream.interrupted")
                 {
                     failures = 0;
                     if !printer.show(&event) || event.name == STREAM_DONE {
@@ -94,7 +103,10 @@ async fn follow(
                     if event.name == STREAM_ERROR {
                         let error = &event.data["error"];
                         let why = output::text(
-                            error.get("message").filter(|message| message.is_string()).unwrap_or(error),
+                            error
+                                .get("message")
+                                .filter(|message| message.is_string())
+                                .unwrap_or(error),
                         );
                         return Err(format!("the task did not complete: {why}").into());
                     }
@@ -165,7 +177,11 @@ impl Printer {
     /// Returns false if standard output is closed.
     fn show(&mut self, Event { name, data, .. }: &Event) -> bool {
         if self.json {
-            let separator = if std::mem::replace(&mut self.has_written, true) { "," } else { "[" };
+            let separator = if std::mem::replace(&mut self.has_written, true) {
+                ","
+            } else {
+                "["
+            };
             let item = json!({ "event": name, "data": data });
             return output::write(&output::printable(&format!("{separator}\n{item}")));
         }
@@ -218,8 +234,12 @@ impl Printer {
         if self.shows_restarts() || !self.has_written {
             return true;
         }
-        let Some((file, length)) = &mut self.file else { return false };
-        file.set_len(*length).and_then(|()| file.seek(SeekFrom::Start(*length))).is_ok()
+        let Some((file, length)) = &mut self.file else {
+            return false;
+        };
+        file.set_len(*length)
+            .and_then(|()| file.seek(SeekFrom::Start(*length)))
+            .is_ok()
     }
 
     pub fn note(&mut self, text: &str) {

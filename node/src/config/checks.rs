@@ -21,7 +21,8 @@ const STORE_CONNECTIONS_MIN: usize = muster_store::postgres::appends::APPENDERS 
 
 /// Whether a path can be appended to a URL.
 fn is_base_url(text: &str) -> bool {
-    let is_http = |uri: http::Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
+    let is_http =
+        |uri: http::Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
     !text.contains(['?', '#']) && text.parse::<http::Uri>().is_ok_and(is_http)
 }
 
@@ -37,22 +38,36 @@ impl Config {
         self.check_negotiation()?;
         self.cluster.check()?;
         if self.drills.next_release && !self.drills.enabled {
-            return Err(named("drills.next_release", "requires `drills.enabled = true`".into()));
+            return Err(named(
+                "drills.next_release",
+                "requires `drills.enabled = true`".into(),
+            ));
         }
         log_filter::filter(&self.log.level).map_err(|problem| named("log.level", problem))?;
-        Networks::parse(&self.http.trusted_proxies).map_err(|error| named("http.trusted_proxies", error))?;
+        Networks::parse(&self.http.trusted_proxies)
+            .map_err(|error| named("http.trusted_proxies", error))?;
         Networks::parse(&self.limits.ip_limit_exempt)
             .map_err(|error| named("limits.ip_limit_exempt", error))?;
         Networks::parse(&self.webhooks.allow_private)
             .map_err(|error| named("webhooks.allow_private", error))?;
         self.check_files()?;
-        if self.http.public_url.as_deref().is_some_and(|url| !is_base_url(url)) {
+        if self
+            .http
+            .public_url
+            .as_deref()
+            .is_some_and(|url| !is_base_url(url))
+        {
             return Err(named(
                 "http.public_url",
                 "must be a URL such as https://muster.example, without a query string".into(),
             ));
         }
-        if self.files.endpoint.as_deref().is_some_and(|url| !is_base_url(url)) {
+        if self
+            .files
+            .endpoint
+            .as_deref()
+            .is_some_and(|url| !is_base_url(url))
+        {
             return Err(named(
                 "files.endpoint",
                 "must be a URL such as https://s3.example, without a query string".into(),
@@ -60,9 +75,16 @@ impl Config {
         }
         let is_name = |name: &str| {
             !name.is_empty()
-                && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+                && name
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
         };
-        if !self.files.bucket.as_deref().map_or(self.files.endpoint.is_none(), is_name) {
+        if !self
+            .files
+            .bucket
+            .as_deref()
+            .map_or(self.files.endpoint.is_none(), is_name)
+        {
             return Err(named(
                 "files.bucket",
                 "must be set to the name of a bucket, such as `muster-files`, without a URL or a path".into(),
@@ -76,18 +98,45 @@ impl Config {
         }
         let rates = [
             ("limits.connects_per_ip", self.limits.connects_per_ip),
-            ("limits.requests_per_credential", self.limits.requests_per_credential),
-            ("limits.registrations_per_ip", self.limits.registrations_per_ip),
-            ("limits.auth_failures_per_ip", self.limits.auth_failures_per_ip),
-            ("limits.messages_per_socket", self.limits.messages_per_socket),
+            (
+                "limits.requests_per_credential",
+                self.limits.requests_per_credential,
+            ),
+            (
+                "limits.registrations_per_ip",
+                self.limits.registrations_per_ip,
+            ),
+            (
+                "limits.auth_failures_per_ip",
+                self.limits.auth_failures_per_ip,
+            ),
+            (
+                "limits.messages_per_socket",
+                self.limits.messages_per_socket,
+            ),
             ("limits.joins_per_agent", self.limits.joins_per_agent),
-            ("limits.payment_events_per_agent", self.limits.payment_events_per_agent),
+            (
+                "limits.payment_events_per_agent",
+                self.limits.payment_events_per_agent,
+            ),
             ("limits.chunks_per_stream", self.limits.chunks_per_stream),
             ("limits.chunks_per_agent", self.limits.chunks_per_agent),
-            ("limits.owned_requests_per_credential", self.limits.owned_requests_per_credential),
-            ("limits.owned_messages_per_socket", self.limits.owned_messages_per_socket),
-            ("limits.owned_chunks_per_stream", self.limits.owned_chunks_per_stream),
-            ("limits.owned_chunks_per_agent", self.limits.owned_chunks_per_agent),
+            (
+                "limits.owned_requests_per_credential",
+                self.limits.owned_requests_per_credential,
+            ),
+            (
+                "limits.owned_messages_per_socket",
+                self.limits.owned_messages_per_socket,
+            ),
+            (
+                "limits.owned_chunks_per_stream",
+                self.limits.owned_chunks_per_stream,
+            ),
+            (
+                "limits.owned_chunks_per_agent",
+                self.limits.owned_chunks_per_agent,
+            ),
         ];
         for (name, rate) in rates {
             if rate.tokens == 0 || rate.period_ms == 0 || rate.burst == 0 {
@@ -108,37 +157,145 @@ impl Config {
         let at_least = [
             ("limits.connections_max", self.limits.connections_max, 1),
             ("limits.http_headers_max", self.limits.http_headers_max, 8),
-            ("limits.http2_requests_max", self.limits.http2_requests_max, 1),
-            ("limits.http_body_bytes_max", self.limits.http_body_bytes_max, 1_024),
-            ("limits.http_large_bodies_max", self.limits.http_large_bodies_max, 1),
-            ("limits.http_requests_in_flight_max", self.limits.http_requests_in_flight_max, 1),
-            ("limits.sockets_per_credential_max", self.limits.sockets_per_credential_max, 1),
-            ("limits.streams_per_credential_max", self.limits.streams_per_credential_max, 1),
-            ("limits.owned_streams_per_credential_max", self.limits.owned_streams_per_credential_max, 1),
-            ("limits.large_bytes_max", self.limits.large_bytes_max, 1_024 * 1_024),
-            ("limits.topics_per_socket_max", self.limits.topics_per_socket_max, 1),
+            (
+                "limits.http2_requests_max",
+                self.limits.http2_requests_max,
+                1,
+            ),
+            (
+                "limits.http_body_bytes_max",
+                self.limits.http_body_bytes_max,
+                1_024,
+            ),
+            (
+                "limits.http_large_bodies_max",
+                self.limits.http_large_bodies_max,
+                1,
+            ),
+            (
+                "limits.http_requests_in_flight_max",
+                self.limits.http_requests_in_flight_max,
+                1,
+            ),
+            (
+                "limits.sockets_per_credential_max",
+                self.limits.sockets_per_credential_max,
+                1,
+            ),
+            (
+                "limits.streams_per_credential_max",
+                self.limits.streams_per_credential_max,
+                1,
+            ),
+            (
+                "limits.owned_streams_per_credential_max",
+                self.limits.owned_streams_per_credential_max,
+                1,
+            ),
+            (
+                "limits.large_bytes_max",
+                self.limits.large_bytes_max,
+                1_024 * 1_024,
+            ),
+            (
+                "limits.topics_per_socket_max",
+                self.limits.topics_per_socket_max,
+                1,
+            ),
             ("limits.topic_bytes_max", self.limits.topic_bytes_max, 64),
             ("limits.streams_live_max", self.limits.streams_live_max, 1),
-            ("limits.payment_channels_live_max", self.limits.payment_channels_live_max, 1),
-            ("limits.stream_read_bytes_max", self.limits.stream_read_bytes_max, 1_024),
-            ("limits.http_head_bytes_max", self.limits.http_head_bytes_max, 8_192),
-            ("limits.longpoll_sessions_max", self.limits.longpoll_sessions_max, 1),
-            ("limits.longpoll_body_bytes_max", self.limits.longpoll_body_bytes_max, 1_024),
-            ("limits.longpoll_answer_bytes_max", self.limits.longpoll_answer_bytes_max, 1_024),
-            ("limits.message_bytes_max", self.limits.message_bytes_max, 1_024),
-            ("limits.hosted_message_bytes_max", self.limits.hosted_message_bytes_max, 1_024 * 1_024),
-            ("limits.hosted_database_bytes_max", self.limits.hosted_database_bytes_max, 1_024 * 1_024),
-            ("limits.outbound_queue_bytes_max", self.limits.outbound_queue_bytes_max, 4_096),
-            ("limits.reader_lag_bytes_max", self.limits.reader_lag_bytes_max, 1_024),
-            ("limits.requests_in_flight_per_socket_max", self.limits.requests_in_flight_per_socket_max, 1),
-            ("limits.store_queue_writes_max", self.limits.store_queue_writes_max, 1),
-            ("limits.store_batch_rows_max", self.limits.store_batch_rows_max, 1),
-            ("limits.store_connections_max", self.limits.store_connections_max, STORE_CONNECTIONS_MIN),
+            (
+                "limits.payment_channels_live_max",
+                self.limits.payment_channels_live_max,
+                1,
+            ),
+            (
+                "limits.stream_read_bytes_max",
+                self.limits.stream_read_bytes_max,
+                1_024,
+            ),
+            (
+                "limits.http_head_bytes_max",
+                self.limits.http_head_bytes_max,
+                8_192,
+            ),
+            (
+                "limits.longpoll_sessions_max",
+                self.limits.longpoll_sessions_max,
+                1,
+            ),
+            (
+                "limits.longpoll_body_bytes_max",
+                self.limits.longpoll_body_bytes_max,
+                1_024,
+            ),
+            (
+                "limits.longpoll_answer_bytes_max",
+                self.limits.longpoll_answer_bytes_max,
+                1_024,
+            ),
+            (
+                "limits.message_bytes_max",
+                self.limits.message_bytes_max,
+                1_024,
+            ),
+            (
+                "limits.hosted_message_bytes_max",
+                self.limits.hosted_message_bytes_max,
+                1_024 * 1_024,
+            ),
+            (
+                "limits.hosted_database_bytes_max",
+                self.limits.hosted_database_bytes_max,
+                1_024 * 1_024,
+            ),
+            (
+                "limits.outbound_queue_bytes_max",
+                self.limits.outbound_queue_bytes_max,
+                4_096,
+            ),
+            (
+                "limits.reader_lag_bytes_max",
+                self.limits.reader_lag_bytes_max,
+                1_024,
+            ),
+            (
+                "limits.requests_in_flight_per_socket_max",
+                self.limits.requests_in_flight_per_socket_max,
+                1,
+            ),
+            (
+                "limits.store_queue_writes_max",
+                self.limits.store_queue_writes_max,
+                1,
+            ),
+            (
+                "limits.store_batch_rows_max",
+                self.limits.store_batch_rows_max,
+                1,
+            ),
+            (
+                "limits.store_connections_max",
+                self.limits.store_connections_max,
+                STORE_CONNECTIONS_MIN,
+            ),
             ("limits.page_items_max", self.limits.page_items_max, 1),
             ("limits.cluster_peers_max", self.limits.cluster_peers_max, 1),
-            ("limits.cluster_handshakes_max", self.limits.cluster_handshakes_max, 1),
-            ("limits.cluster_window_bytes_max", self.limits.cluster_window_bytes_max, 64 * 1_024),
-            ("limits.cluster_message_bytes_max", self.limits.cluster_message_bytes_max, 1_024 * 1_024),
+            (
+                "limits.cluster_handshakes_max",
+                self.limits.cluster_handshakes_max,
+                1,
+            ),
+            (
+                "limits.cluster_window_bytes_max",
+                self.limits.cluster_window_bytes_max,
+                64 * 1_024,
+            ),
+            (
+                "limits.cluster_message_bytes_max",
+                self.limits.cluster_message_bytes_max,
+                1_024 * 1_024,
+            ),
             (
                 "limits.cluster_outbox_bytes_max",
                 self.limits.cluster_outbox_bytes_max,
@@ -152,7 +309,9 @@ impl Config {
         ];
         for (name, value, least) in at_least {
             if value < least {
-                return Err(ConfigError(format!("{name}: must be at least {least}, not {value}")));
+                return Err(ConfigError(format!(
+                    "{name}: must be at least {least}, not {value}"
+                )));
             }
         }
         Ok(())
@@ -160,13 +319,20 @@ impl Config {
 
     /// Rejects empty file names, which would silently turn a feature off.
     fn check_files(&self) -> Result<(), ConfigError> {
-        let tls_ca = self.store.tls_ca.as_ref().filter(|_| self.store.url.is_some());
+        let tls_ca = self
+            .store
+            .tls_ca
+            .as_ref()
+            .filter(|_| self.store.url.is_some());
         let files = [
             ("http.tls_certificate", self.http.tls_certificate.as_ref()),
             ("http.tls_key", self.http.tls_key.as_ref()),
             ("store.tls_ca", tls_ca),
         ];
-        match files.iter().find(|(_, file)| file.is_some_and(|file| file.as_os_str().is_empty())) {
+        match files
+            .iter()
+            .find(|(_, file)| file.is_some_and(|file| file.as_os_str().is_empty()))
+        {
             Some((name, _)) => Err(ConfigError(format!(
                 "{name}: is empty. Set it to the path of a file, or remove the setting."
             ))),
@@ -175,7 +341,11 @@ impl Config {
     }
 
     fn check_negotiation(&self) -> Result<(), ConfigError> {
-        let negotiation::Settings { rounds_max, timeout_ms, .. } = self.negotiation;
+        let negotiation::Settings {
+            rounds_max,
+            timeout_ms,
+            ..
+        } = self.negotiation;
         // All offers of a negotiation are read and written together.
         if !(2..=100).contains(&rounds_max) {
             return Err(ConfigError(format!(
@@ -192,24 +362,56 @@ impl Config {
 
     fn check_times(&self) -> Result<(), ConfigError> {
         let times = [
-            ("limits.handshake_timeout_ms", self.limits.handshake_timeout_ms),
-            ("limits.http_idle_timeout_ms", self.limits.http_idle_timeout_ms),
-            ("limits.socket_idle_timeout_ms", self.limits.socket_idle_timeout_ms),
-            ("limits.reader_stall_timeout_ms", self.limits.reader_stall_timeout_ms),
-            ("limits.mcp_session_idle_ms", self.limits.mcp_session_idle_ms),
+            (
+                "limits.handshake_timeout_ms",
+                self.limits.handshake_timeout_ms,
+            ),
+            (
+                "limits.http_idle_timeout_ms",
+                self.limits.http_idle_timeout_ms,
+            ),
+            (
+                "limits.socket_idle_timeout_ms",
+                self.limits.socket_idle_timeout_ms,
+            ),
+            (
+                "limits.reader_stall_timeout_ms",
+                self.limits.reader_stall_timeout_ms,
+            ),
+            (
+                "limits.mcp_session_idle_ms",
+                self.limits.mcp_session_idle_ms,
+            ),
             ("limits.longpoll_window_ms", self.limits.longpoll_window_ms),
             ("limits.provider_absent_ms", self.limits.provider_absent_ms),
-            ("limits.payment_channel_accept_ms", self.limits.payment_channel_accept_ms),
-            ("limits.payment_proposal_ms", self.limits.payment_proposal_ms),
-            ("limits.payment_close_notice_ms", self.limits.payment_close_notice_ms),
-            ("limits.store_statement_timeout_ms", self.limits.store_statement_timeout_ms),
-            ("limits.store_call_timeout_ms", self.limits.store_call_timeout_ms),
+            (
+                "limits.payment_channel_accept_ms",
+                self.limits.payment_channel_accept_ms,
+            ),
+            (
+                "limits.payment_proposal_ms",
+                self.limits.payment_proposal_ms,
+            ),
+            (
+                "limits.payment_close_notice_ms",
+                self.limits.payment_close_notice_ms,
+            ),
+            (
+                "limits.store_statement_timeout_ms",
+                self.limits.store_statement_timeout_ms,
+            ),
+            (
+                "limits.store_call_timeout_ms",
+                self.limits.store_call_timeout_ms,
+            ),
             ("webhooks.timeout_ms", self.webhooks.timeout_ms),
             ("alerts.every_ms", self.alerts.every_ms),
         ];
         for (name, value) in times {
             if value < TIMEOUT_MS_MIN {
-                return Err(ConfigError(format!("{name}: must be at least {TIMEOUT_MS_MIN}, not {value}")));
+                return Err(ConfigError(format!(
+                    "{name}: must be at least {TIMEOUT_MS_MIN}, not {value}"
+                )));
             }
         }
         Ok(())
@@ -218,16 +420,33 @@ impl Config {
     fn check_most(&self) -> Result<(), ConfigError> {
         let places = [
             ("limits.connections_max", self.limits.connections_max),
-            ("limits.http_large_bodies_max", self.limits.http_large_bodies_max),
-            ("limits.http_requests_in_flight_max", self.limits.http_requests_in_flight_max),
-            ("limits.store_queue_writes_max", self.limits.store_queue_writes_max),
-            ("limits.store_connections_max", self.limits.store_connections_max),
+            (
+                "limits.http_large_bodies_max",
+                self.limits.http_large_bodies_max,
+            ),
+            (
+                "limits.http_requests_in_flight_max",
+                self.limits.http_requests_in_flight_max,
+            ),
+            (
+                "limits.store_queue_writes_max",
+                self.limits.store_queue_writes_max,
+            ),
+            (
+                "limits.store_connections_max",
+                self.limits.store_connections_max,
+            ),
             ("webhooks.in_flight_max", self.webhooks.in_flight_max),
-            ("limits.cluster_handshakes_max", self.limits.cluster_handshakes_max),
+            (
+                "limits.cluster_handshakes_max",
+                self.limits.cluster_handshakes_max,
+            ),
         ];
         for (name, value) in places {
             if value > PLACES_MAX {
-                return Err(ConfigError(format!("{name}: must be at most {PLACES_MAX}, not {value}")));
+                return Err(ConfigError(format!(
+                    "{name}: must be at most {PLACES_MAX}, not {value}"
+                )));
             }
         }
         if self.ledger.platform_fee_bps > FEE_BPS_MAX {
@@ -243,7 +462,9 @@ impl Config {
             ));
         }
         if self.accounts.session_ttl_ms < 1 {
-            return Err(ConfigError("accounts.session_ttl_ms: must be at least 1".into()));
+            return Err(ConfigError(
+                "accounts.session_ttl_ms: must be at least 1".into(),
+            ));
         }
         Ok(())
     }
@@ -256,8 +477,14 @@ impl Config {
         if self.http.origins.is_empty() {
             return Ok(OriginPolicy::Any);
         }
-        let patterns = self.http.origins.iter().map(|text| OriginPattern::parse(text));
+        let patterns = self
+            .http
+            .origins
+            .iter()
+            .map(|text| OriginPattern::parse(text));
         let patterns: Result<Vec<_>, _> = patterns.collect();
-        patterns.map(OriginPolicy::Only).map_err(|error| ConfigError(format!("http.origins: {error}")))
+        patterns
+            .map(OriginPolicy::Only)
+            .map_err(|error| ConfigError(format!("http.origins: {error}")))
     }
 }

@@ -7,7 +7,8 @@ use muster_platform::error::ConfigError;
 /// Reads a file.
 pub fn read(path: &Path) -> Result<String, ConfigError> {
     let name = path.display();
-    let bytes = std::fs::read(path).map_err(|error| ConfigError(format!("cannot read {name}: {error}")))?;
+    let bytes =
+        std::fs::read(path).map_err(|error| ConfigError(format!("cannot read {name}: {error}")))?;
     decode(&bytes).map_err(|problem| ConfigError(format!("{name}: {problem}")))
 }
 
@@ -26,11 +27,13 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
 }
 
 fn utf8(bytes: &[u8]) -> Result<String, String> {
-    std::str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
-        let before = bytes.get(..error.valid_up_to()).unwrap_or_default();
-        let line = before.split(|byte| *byte == b'\n').count();
-        format!("line {line}: a character is not in UTF-8; save the file as UTF-8")
-    })
+    std::str::from_utf8(bytes)
+        .map(str::to_owned)
+        .map_err(|error| {
+            let before = bytes.get(..error.valid_up_to()).unwrap_or_default();
+            let line = before.split(|byte| *byte == b'\n').count();
+            format!("line {line}: a character is not in UTF-8; save the file as UTF-8")
+        })
 }
 
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
@@ -58,14 +61,20 @@ mod tests {
             ("CRLF", text.replace('\n', "\r\n").into_bytes()),
             ("CR", text.replace('\n', "\r").into_bytes()),
             ("UTF-16", utf16(b"\xff\xfe", u16::to_le_bytes)),
-            ("UTF-16, the other way round", utf16(b"\xfe\xff", u16::to_be_bytes)),
+            (
+                "UTF-16, the other way round",
+                utf16(b"\xfe\xff", u16::to_be_bytes),
+            ),
             ("UTF-16 without a mark", utf16(b"", u16::to_le_bytes)),
         ] {
             assert_eq!(decode(&bytes).as_deref(), Ok(text), "{what}");
         }
         assert_eq!(decode(b"").as_deref(), Ok(""));
         let problem = decode(b"[ledger]\ncurrency = \"\x80\"\n").unwrap_err();
-        assert_eq!(problem, "line 2: a character is not in UTF-8; save the file as UTF-8");
+        assert_eq!(
+            problem,
+            "line 2: a character is not in UTF-8; save the file as UTF-8"
+        );
         assert!(decode(b"\xff\xfe[\0x").is_err());
     }
 }

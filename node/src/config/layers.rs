@@ -21,8 +21,12 @@ pub struct Sources {
 /// Prefix of variables that are ours.
 pub(super) const PREFIX: &str = "MUSTER_";
 /// Variables that are ours but not configuration.
-const OTHER_VARIABLES: [&str; 4] =
-    ["MUSTER_ADMIN_TOKEN", "MUSTER_CLUSTER_SECRET", "MUSTER_CONFIG", "MUSTER_URL"];
+const OTHER_VARIABLES: [&str; 4] = [
+    "MUSTER_ADMIN_TOKEN",
+    "MUSTER_CLUSTER_SECRET",
+    "MUSTER_CONFIG",
+    "MUSTER_URL",
+];
 /// Variables of clients, scripts and balancers, which often share a shell with a node.
 const OF_CLIENTS: [&str; 14] = [
     "MUSTER_AGENT_ID",
@@ -67,7 +71,9 @@ pub(super) fn read(sources: &Sources) -> Result<Config, ConfigError> {
         Some(path) => Some((path.display().to_string(), file::read(path)?)),
         None => None,
     };
-    let file = file.as_ref().map(|(name, text)| (name.as_str(), text.as_str()));
+    let file = file
+        .as_ref()
+        .map(|(name, text)| (name.as_str(), text.as_str()));
     merge(file, &sources.environment, &sources.flags)
 }
 
@@ -90,7 +96,11 @@ fn merge(
         Some((name, text)) => {
             let broken = |error| ConfigError(format!("{name}: {}", place_of(&error, text)));
             // Text pasted from a web page may have non-breaking spaces, which look like any other.
-            let again = |error| text.replace('\u{a0}', " ").parse::<Table>().map_err(|_| broken(error));
+            let again = |error| {
+                text.replace('\u{a0}', " ")
+                    .parse::<Table>()
+                    .map_err(|_| broken(error))
+            };
             text.parse::<Table>().or_else(again)?
         }
         None => Table::new(),
@@ -126,11 +136,16 @@ fn merge(
     check_periods(&mut table)?;
     let mut config: Config = Value::Table(table).try_into().map_err(|error| {
         let problem = format!("{error}").trim_end().replace('\n', " ");
-        ConfigError(format!("{problem}. See docs/configuration.md for the valid settings and values."))
+        ConfigError(format!(
+            "{problem}. See docs/configuration.md for the valid settings and values."
+        ))
     })?;
     config.limits.follow_changes();
     // The one name that is an address everywhere.
-    let places = [Some(&mut config.http.listen), config.http.metrics_listen.as_mut()];
+    let places = [
+        Some(&mut config.http.listen),
+        config.http.metrics_listen.as_mut(),
+    ];
     for place in places.into_iter().flatten() {
         if let Some(port) = place.strip_prefix("localhost:") {
             *place = format!("127.0.0.1:{port}");
@@ -165,10 +180,18 @@ fn may_be_a_setting(variable: &str, text: &str) -> bool {
 
 /// Fails if a variable is a misspelt setting, since the node would run without what was meant.
 fn check_spelling(variable: &str, known: &BTreeMap<String, Setting>) -> Result<(), ConfigError> {
-    let names = known.keys().map(String::as_str).chain(OTHER_VARIABLES).filter(|name| *name != "MUSTER_URL");
-    let nearest = names.map(|name| (edits(&variable.to_uppercase(), name), name)).min();
+    let names = known
+        .keys()
+        .map(String::as_str)
+        .chain(OTHER_VARIABLES)
+        .filter(|name| *name != "MUSTER_URL");
+    let nearest = names
+        .map(|name| (edits(&variable.to_uppercase(), name), name))
+        .min();
     match nearest.filter(|(edits, _)| *edits <= TYPOS_MAX) {
-        Some((_, name)) => Err(ConfigError(format!("{variable}: unknown variable; did you mean {name}?"))),
+        Some((_, name)) => Err(ConfigError(format!(
+            "{variable}: unknown variable; did you mean {name}?"
+        ))),
         None => Ok(()),
     }
 }
@@ -177,13 +200,17 @@ fn check_spelling(variable: &str, known: &BTreeMap<String, Setting>) -> Result<(
 pub fn unknown_variables(environment: &[(String, String)]) -> Result<Vec<String>, ConfigError> {
     let known = known_settings()?;
     let warning = |(variable, _): &(String, String)| {
-        let similar = known.keys().find(|name| name.ends_with(&variable[PREFIX.len() - 1..]));
-        let hint = similar.map(|name| format!("; did you mean {name}?")).unwrap_or_default();
+        let similar = known
+            .keys()
+            .find(|name| name.ends_with(&variable[PREFIX.len() - 1..]));
+        let hint = similar
+            .map(|name| format!("; did you mean {name}?"))
+            .unwrap_or_default();
         format!("{variable} is not a setting and is ignored{hint}")
     };
-    let unknown = environment
-        .iter()
-        .filter(|(variable, text)| may_be_a_setting(variable, text) && !known.contains_key(variable));
+    let unknown = environment.iter().filter(|(variable, text)| {
+        may_be_a_setting(variable, text) && !known.contains_key(variable)
+    });
     Ok(unknown.map(warning).collect())
 }
 
@@ -195,22 +222,33 @@ fn is_of_a_service(variable: &str, text: &str) -> bool {
         let mut parts = rest.split('_');
         let is_port = parts.next().is_some_and(|port| port.parse::<u16>().is_ok());
         is_port
-            && parts
-                .next()
-                .is_some_and(|protocol| protocols.iter().any(|it| it.eq_ignore_ascii_case(protocol)))
+            && parts.next().is_some_and(|protocol| {
+                protocols.iter().any(|it| it.eq_ignore_ascii_case(protocol))
+            })
     };
     variable.ends_with("_SERVICE_HOST")
         || variable.ends_with("_SERVICE_PORT")
         || variable.contains("_SERVICE_PORT_")
         || variable.ends_with("_PORT")
-            && protocols.iter().any(|protocol| text.starts_with(&format!("{protocol}://")))
-        || variable.match_indices("_PORT_").any(|(at, found)| of_port(&variable[at + found.len()..]))
+            && protocols
+                .iter()
+                .any(|protocol| text.starts_with(&format!("{protocol}://")))
+        || variable
+            .match_indices("_PORT_")
+            .any(|(at, found)| of_port(&variable[at + found.len()..]))
 }
 
 /// What is wrong with a file, and where; the line itself may hold a secret.
 fn place_of(error: &toml::de::Error, text: &str) -> String {
-    let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-    format!("line {}: {}", before.matches('\n').count() + 1, error.message())
+    let before = error
+        .span()
+        .and_then(|span| text.get(..span.start))
+        .unwrap_or_default();
+    format!(
+        "line {}: {}",
+        before.matches('\n').count() + 1,
+        error.message()
+    )
 }
 
 struct Setting {
@@ -238,10 +276,18 @@ fn known_settings() -> Result<BTreeMap<String, Setting>, ConfigError> {
     let table = Table::try_from(all).map_err(|error| ConfigError(error.to_string()))?;
     let mut known = BTreeMap::new();
     for (section, settings) in table {
-        let Value::Table(settings) = settings else { continue };
+        let Value::Table(settings) = settings else {
+            continue;
+        };
         for (setting, sample) in settings {
             let variable = format!("{PREFIX}{section}_{setting}").to_uppercase();
-            known.insert(variable, Setting { path: vec![section.clone(), setting], sample });
+            known.insert(
+                variable,
+                Setting {
+                    path: vec![section.clone(), setting],
+                    sample,
+                },
+            );
         }
     }
     Ok(known)
@@ -250,7 +296,10 @@ fn known_settings() -> Result<BTreeMap<String, Setting>, ConfigError> {
 /// Every setting by its name in the file, such as `http.listen`.
 #[cfg(test)]
 pub(crate) fn setting_names() -> Result<Vec<String>, ConfigError> {
-    Ok(known_settings()?.into_values().map(|known| known.path.join(".")).collect())
+    Ok(known_settings()?
+        .into_values()
+        .map(|known| known.path.join("."))
+        .collect())
 }
 
 /// What a table has for a setting.
@@ -264,12 +313,16 @@ fn given<'a>(table: &'a mut Table, path: &[String]) -> Option<&'a mut Value> {
 }
 
 fn set(table: &mut Table, path: &[String], value: Value) {
-    let Some((first, rest)) = path.split_first() else { return };
+    let Some((first, rest)) = path.split_first() else {
+        return;
+    };
     if rest.is_empty() {
         table.insert(first.clone(), value);
         return;
     }
-    let inner = table.entry(first.clone()).or_insert_with(|| Value::Table(Table::new()));
+    let inner = table
+        .entry(first.clone())
+        .or_insert_with(|| Value::Table(Table::new()));
     if let Value::Table(inner) = inner {
         set(inner, rest, value);
     }
@@ -298,10 +351,25 @@ mod tests {
             ("MUSTER_NODES_PORT_4369_TCP_PROTO", "tcp"),
         ] {
             assert!(load(name, value).is_ok(), "{name}");
-            assert!(unknown_variables(&[(name.into(), value.into())]).unwrap().is_empty(), "{name}");
+            assert!(
+                unknown_variables(&[(name.into(), value.into())])
+                    .unwrap()
+                    .is_empty(),
+                "{name}"
+            );
         }
-        for (name, value) in [("MUSTER_PORT", "4000"), ("MUSTER_PORT_NUMBER", "4000"), ("MUSTER_HOST", "a")] {
-            assert_eq!(unknown_variables(&[(name.into(), value.into())]).unwrap().len(), 1, "{name}");
+        for (name, value) in [
+            ("MUSTER_PORT", "4000"),
+            ("MUSTER_PORT_NUMBER", "4000"),
+            ("MUSTER_HOST", "a"),
+        ] {
+            assert_eq!(
+                unknown_variables(&[(name.into(), value.into())])
+                    .unwrap()
+                    .len(),
+                1,
+                "{name}"
+            );
         }
     }
 
@@ -318,7 +386,10 @@ mod tests {
             environment: vec![
                 pair("MUSTER_HTTP_LISTEN", "127.0.0.1:2"),
                 pair("MUSTER_HTTP_ORIGINS", "[\"https://a.example\"]"),
-                pair("MUSTER_LIMITS_JOINS_PER_AGENT", "{tokens = 5, period_ms = 1000, burst = 9}"),
+                pair(
+                    "MUSTER_LIMITS_JOINS_PER_AGENT",
+                    "{tokens = 5, period_ms = 1000, burst = 9}",
+                ),
                 pair("MUSTER_ADMIN_TOKEN", "op_x"),
                 pair("PATH", "/bin"),
             ],
@@ -333,12 +404,18 @@ mod tests {
         assert_eq!(config.http.origins, ["https://a.example"]);
         assert_eq!(config.limits.message_bytes_max, 2_048);
         assert_eq!(config.limits.joins_per_agent.burst, 9);
-        assert_eq!(config.stream.acknowledge, muster_actors::settings::Acknowledge::Memory);
+        assert_eq!(
+            config.stream.acknowledge,
+            muster_actors::settings::Acknowledge::Memory
+        );
     }
 
     #[test]
     fn what_is_pasted_and_typed_is_taken() {
-        let file = Some(("muster.toml", "[http]\nlisten\u{a0}=\u{a0}\"localhost:1\"\n"));
+        let file = Some((
+            "muster.toml",
+            "[http]\nlisten\u{a0}=\u{a0}\"localhost:1\"\n",
+        ));
         assert_eq!(combine(file, &[], &[]).unwrap().http.listen, "127.0.0.1:1");
         let broken = combine(Some(("muster.toml", "[http]\nlisten = x")), &[], &[]).unwrap_err();
         assert!(broken.0.starts_with("muster.toml: line 2: "), "{broken}");
@@ -347,10 +424,22 @@ mod tests {
     #[test]
     fn an_empty_variable_is_none() {
         let file = Some(("muster.toml", "[http]\nlisten = \"127.0.0.1:1\""));
-        let environment = [pair("MUSTER_HTTP_LISTEN", ""), pair("MUSTER_CLUSTER_NODE", "\"\"\r")];
-        assert_eq!(combine(file, &environment, &[]).unwrap().http.listen, "127.0.0.1:1");
+        let environment = [
+            pair("MUSTER_HTTP_LISTEN", ""),
+            pair("MUSTER_CLUSTER_NODE", "\"\"\r"),
+        ];
+        assert_eq!(
+            combine(file, &environment, &[]).unwrap().http.listen,
+            "127.0.0.1:1"
+        );
         // An empty flag is a mistake: `--listen "$UNSET"` is not to listen wherever the default is.
-        assert_eq!(combine(file, &environment, &[pair("http.listen", "")]).unwrap().http.listen, "");
+        assert_eq!(
+            combine(file, &environment, &[pair("http.listen", "")])
+                .unwrap()
+                .http
+                .listen,
+            ""
+        );
     }
 
     #[test]
@@ -359,17 +448,32 @@ mod tests {
         for (given, refused) in [
             (vec![("MUSTER_STORE_URL", "")], "store.url"),
             (vec![("MUSTER_STORE_URL", "\"\"\r")], "store.url"),
-            (vec![url, ("MUSTER_STORE_TLS_CA", "")], "store.tls_ca: is empty"),
-            (vec![("MUSTER_HTTP_TLS_KEY", "")], "http.tls_key: is empty"),
-            (vec![("MUSTER_HTTP_TLS_CERTIFICATE", " "), ("MUSTER_HTTP_TLS_KEY", "''")], "is empty"),
             (
-                vec![("MUSTER_HTTP_TLS_CERTIFICATE", "/c"), ("MUSTER_HTTP_TLS_KEY", "")],
+                vec![url, ("MUSTER_STORE_TLS_CA", "")],
+                "store.tls_ca: is empty",
+            ),
+            (vec![("MUSTER_HTTP_TLS_KEY", "")], "http.tls_key: is empty"),
+            (
+                vec![
+                    ("MUSTER_HTTP_TLS_CERTIFICATE", " "),
+                    ("MUSTER_HTTP_TLS_KEY", "''"),
+                ],
+                "is empty",
+            ),
+            (
+                vec![
+                    ("MUSTER_HTTP_TLS_CERTIFICATE", "/c"),
+                    ("MUSTER_HTTP_TLS_KEY", ""),
+                ],
                 "http.tls_key: is empty",
             ),
         ] {
             let environment: Vec<_> = given.iter().map(|(name, text)| pair(name, text)).collect();
             let error = combine(None, &environment, &[]).unwrap_err();
-            assert!(error.0.contains(refused) && error.0.contains("is empty"), "{given:?}: {error}");
+            assert!(
+                error.0.contains(refused) && error.0.contains("is empty"),
+                "{given:?}: {error}"
+            );
         }
         let file = Some(("muster.toml", "[store]\nurl = \"\""));
         assert!(combine(file, &[], &[]).unwrap_err().0.contains("is empty"));
@@ -378,14 +482,27 @@ mod tests {
         assert_eq!(here.store.data_dir.to_str(), Some(""));
         // A flag overrides the empty variable, so that is no error.
         let flag = [pair("store.url", "postgres://db/muster")];
-        assert!(combine(None, &[pair("MUSTER_STORE_URL", "")], &flag).unwrap().store.url.is_some());
+        assert!(
+            combine(None, &[pair("MUSTER_STORE_URL", "")], &flag)
+                .unwrap()
+                .store
+                .url
+                .is_some()
+        );
     }
 
     #[test]
     fn the_example_for_production_is_taken() {
         let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/muster.toml");
-        let config = load(&Sources { file: Some(file), ..Sources::default() }).unwrap();
-        assert_eq!((config.http.listen.as_str(), config.drain.unready_ms), ("0.0.0.0:4000", 5_000));
+        let config = load(&Sources {
+            file: Some(file),
+            ..Sources::default()
+        })
+        .unwrap();
+        assert_eq!(
+            (config.http.listen.as_str(), config.drain.unready_ms),
+            ("0.0.0.0:4000", 5_000)
+        );
     }
 
     #[test]
@@ -394,22 +511,40 @@ mod tests {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         writeln!(file, "[store]\nurl = \"{url}\"").unwrap();
         let sources = [
-            Sources { file: Some(file.path().to_owned()), ..Sources::default() },
-            Sources { environment: vec![pair("MUSTER_STORE_URL", url)], ..Sources::default() },
-            Sources { flags: vec![pair("store.url", url)], ..Sources::default() },
+            Sources {
+                file: Some(file.path().to_owned()),
+                ..Sources::default()
+            },
+            Sources {
+                environment: vec![pair("MUSTER_STORE_URL", url)],
+                ..Sources::default()
+            },
+            Sources {
+                flags: vec![pair("store.url", url)],
+                ..Sources::default()
+            },
         ];
         for sources in sources {
             let config = load(&sources).unwrap();
             assert_eq!(config.store.url.as_ref().unwrap().reveal(), url);
             let shown = toml::to_string_pretty(&config).unwrap();
-            assert!(shown.contains("postgres://me:***@db/muster") && !shown.contains("geheim"), "{shown}");
+            assert!(
+                shown.contains("postgres://me:***@db/muster") && !shown.contains("geheim"),
+                "{shown}"
+            );
             assert!(!format!("{config:?}").contains("geheim"));
         }
         let mut broken = tempfile::NamedTempFile::new().unwrap();
         writeln!(broken, "[store]\nurl = {url}").unwrap();
         for sources in [
-            Sources { file: Some(broken.path().to_owned()), ..Sources::default() },
-            Sources { flags: vec![pair("store.url", "mysql://me:geheim@db")], ..Sources::default() },
+            Sources {
+                file: Some(broken.path().to_owned()),
+                ..Sources::default()
+            },
+            Sources {
+                flags: vec![pair("store.url", "mysql://me:geheim@db")],
+                ..Sources::default()
+            },
         ] {
             let error = load(&sources).unwrap_err();
             assert!(!error.0.contains("geheim"), "{error}");
@@ -421,22 +556,46 @@ mod tests {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         writeln!(file, "[http]\nlissten = \"x\"").unwrap();
         let cases = [
-            (Sources { file: Some(file.path().to_owned()), ..Sources::default() }, "lissten"),
             (
-                Sources { environment: vec![pair("MUSTER_HTTP_LISSTEN", "x")], ..Sources::default() },
+                Sources {
+                    file: Some(file.path().to_owned()),
+                    ..Sources::default()
+                },
+                "lissten",
+            ),
+            (
+                Sources {
+                    environment: vec![pair("MUSTER_HTTP_LISSTEN", "x")],
+                    ..Sources::default()
+                },
                 "MUSTER_HTTP_LISSTEN",
             ),
-            (Sources { flags: vec![pair("http.lissten", "x")], ..Sources::default() }, "http.lissten"),
             (
-                Sources { flags: vec![pair("limits.message_bytes_max", "-1")], ..Sources::default() },
+                Sources {
+                    flags: vec![pair("http.lissten", "x")],
+                    ..Sources::default()
+                },
+                "http.lissten",
+            ),
+            (
+                Sources {
+                    flags: vec![pair("limits.message_bytes_max", "-1")],
+                    ..Sources::default()
+                },
                 "message_bytes_max",
             ),
             (
-                Sources { flags: vec![pair("limits.message_bytes_max", "1")], ..Sources::default() },
+                Sources {
+                    flags: vec![pair("limits.message_bytes_max", "1")],
+                    ..Sources::default()
+                },
                 "at least",
             ),
             (
-                Sources { flags: vec![pair("limits.socket_idle_timeout_ms", "0")], ..Sources::default() },
+                Sources {
+                    flags: vec![pair("limits.socket_idle_timeout_ms", "0")],
+                    ..Sources::default()
+                },
                 "at least",
             ),
             (
@@ -447,27 +606,57 @@ mod tests {
                 "at most",
             ),
             (
-                Sources { flags: vec![pair("accounts.session_ttl_ms", "-5")], ..Sources::default() },
+                Sources {
+                    flags: vec![pair("accounts.session_ttl_ms", "-5")],
+                    ..Sources::default()
+                },
                 "session_ttl_ms",
             ),
             (
                 Sources {
-                    flags: vec![pair("limits.chunks_per_stream", "{tokens=0,period_ms=0,burst=0}")],
+                    flags: vec![pair(
+                        "limits.chunks_per_stream",
+                        "{tokens=0,period_ms=0,burst=0}",
+                    )],
                     ..Sources::default()
                 },
                 "chunks_per_stream",
             ),
-            (Sources { flags: vec![pair("http.origins", "[\"x\"]")], ..Sources::default() }, "http.origins"),
             (
-                Sources { flags: vec![pair("http.trusted_proxies", "[\"x\"]")], ..Sources::default() },
+                Sources {
+                    flags: vec![pair("http.origins", "[\"x\"]")],
+                    ..Sources::default()
+                },
+                "http.origins",
+            ),
+            (
+                Sources {
+                    flags: vec![pair("http.trusted_proxies", "[\"x\"]")],
+                    ..Sources::default()
+                },
                 "trusted_proxies",
             ),
-            (Sources { flags: vec![pair("http.tls_key", "/k")], ..Sources::default() }, "tls_certificate"),
             (
-                Sources { flags: vec![pair("http.public_url", "muster.example")], ..Sources::default() },
+                Sources {
+                    flags: vec![pair("http.tls_key", "/k")],
+                    ..Sources::default()
+                },
+                "tls_certificate",
+            ),
+            (
+                Sources {
+                    flags: vec![pair("http.public_url", "muster.example")],
+                    ..Sources::default()
+                },
                 "public_url",
             ),
-            (Sources { file: Some("/nowhere.toml".into()), ..Sources::default() }, "/nowhere.toml"),
+            (
+                Sources {
+                    file: Some("/nowhere.toml".into()),
+                    ..Sources::default()
+                },
+                "/nowhere.toml",
+            ),
         ];
         for (sources, part) in cases {
             let error = load(&sources).unwrap_err();

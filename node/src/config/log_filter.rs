@@ -6,17 +6,39 @@ use muster_protocol::base::spelling::is_nearly;
 /// The levels, and what else they are called.
 const LEVELS: [(&str, &[&str]); 6] = [
     ("off", &["none", "silent", "quiet", "disabled"]),
-    ("error", &["err", "fatal", "critical", "crit", "alert", "emergency", "emerg", "panic", "severe"]),
+    (
+        "error",
+        &[
+            "err",
+            "fatal",
+            "critical",
+            "crit",
+            "alert",
+            "emergency",
+            "emerg",
+            "panic",
+            "severe",
+        ],
+    ),
     ("warn", &["warning"]),
-    ("info", &["information", "informational", "notice", "default", "normal"]),
+    (
+        "info",
+        &[
+            "information",
+            "informational",
+            "notice",
+            "default",
+            "normal",
+        ],
+    ),
     ("debug", &["verbose", "fine"]),
     ("trace", &["all", "finest", "silly"]),
 ];
 
 /// Crates whose names are a directive by themselves.
 const MODULES: [&str; 13] = [
-    "muster", "ractor", "rmcp", "hyper", "h2", "rustls", "tokio", "tower", "axum", "redis", "deadpool",
-    "mio", "postgres",
+    "muster", "ractor", "rmcp", "hyper", "h2", "rustls", "tokio", "tower", "axum", "redis",
+    "deadpool", "mio", "postgres",
 ];
 
 /// A filter as the library takes it.
@@ -34,7 +56,11 @@ pub struct Filter {
 /// A word that is nearly a level, or that stands without any: then nothing else would be logged.
 pub fn filter(text: &str) -> Result<Filter, String> {
     let (mut directives, mut unknown) = (Vec::new(), Vec::new());
-    for text in split(text).into_iter().map(str::trim).filter(|directive| !directive.is_empty()) {
+    for text in split(text)
+        .into_iter()
+        .map(str::trim)
+        .filter(|directive| !directive.is_empty())
+    {
         let directive = directive(text)?;
         if let Directive::Unknown(word) = &directive {
             unknown.push(word.clone());
@@ -44,12 +70,16 @@ pub fn filter(text: &str) -> Result<Filter, String> {
     if let [word, ..] = unknown.as_slice()
         && unknown.len() == directives.len()
     {
-        let instead =
-            format!("If it is a module name, write info,{word} so that the other modules keep logging.");
+        let instead = format!(
+            "If it is a module name, write info,{word} so that the other modules keep logging."
+        );
         return Err(format!("{}. {instead}", no_level(word)));
     }
     let directives: Vec<String> = directives.into_iter().map(Directive::into_text).collect();
-    Ok(Filter { directives: directives.join(","), unknown })
+    Ok(Filter {
+        directives: directives.join(","),
+        unknown,
+    })
 }
 
 enum Directive {
@@ -94,8 +124,9 @@ fn directive(text: &str) -> Result<Directive, String> {
         if let Some(level) = level(text) {
             return Ok(Directive::Known(level.to_owned()));
         }
-        let is_module =
-            text.contains("::") || target_ends > 0 || MODULES.iter().any(|module| text.starts_with(module));
+        let is_module = text.contains("::")
+            || target_ends > 0
+            || MODULES.iter().any(|module| text.starts_with(module));
         return match text {
             _ if is_module => Ok(Directive::Known(text.to_owned())),
             _ if is_nearly_a_level(text) => Err(no_level(text)),
@@ -110,7 +141,10 @@ fn directive(text: &str) -> Result<Directive, String> {
 /// Whether a word is a level with one slip of the finger, or a number, which no module is called.
 fn is_nearly_a_level(word: &str) -> bool {
     let word = word.to_lowercase();
-    let mut names = LEVELS.iter().map(|(level, _)| *level).chain(["warning", "critical", "verbose"]);
+    let mut names = LEVELS
+        .iter()
+        .map(|(level, _)| *level)
+        .chain(["warning", "critical", "verbose"]);
     word.bytes().all(|byte| byte.is_ascii_digit()) || names.any(|name| is_nearly(&word, name))
 }
 
@@ -140,12 +174,21 @@ mod tests {
             ("none", "off"),
             ("3", "info"),
             ("info, muster_actors = DEBUG", "info,muster_actors=debug"),
-            ("muster_node::http=Warning,err", "muster_node::http=warn,error"),
+            (
+                "muster_node::http=Warning,err",
+                "muster_node::http=warn,error",
+            ),
             ("info,muster_actors", "info,muster_actors"),
-            ("[request{id=1,path=2}]=Debug,info", "[request{id=1,path=2}]=debug,info"),
+            (
+                "[request{id=1,path=2}]=Debug,info",
+                "[request{id=1,path=2}]=debug,info",
+            ),
             ("", ""),
         ] {
-            let read = Filter { directives: expected.to_owned(), unknown: Vec::new() };
+            let read = Filter {
+                directives: expected.to_owned(),
+                unknown: Vec::new(),
+            };
             assert_eq!(filter(text), Ok(read), "{text}");
         }
     }
@@ -159,16 +202,29 @@ mod tests {
         ] {
             assert_eq!(filter(text).unwrap().unknown, unknown, "{text}");
         }
-        assert_eq!(filter("rusqlite, WARN").unwrap().directives, "rusqlite,warn");
+        assert_eq!(
+            filter("rusqlite, WARN").unwrap().directives,
+            "rusqlite,warn"
+        );
     }
 
     #[test]
     fn what_is_nearly_a_level_or_turns_everything_off_is_refused() {
-        for text in
-            ["loud", "rusqlite", "sqlx,rusqlite", "info,wran", "muster_actors=loud", "6", "info,7", "wrning"]
-        {
+        for text in [
+            "loud",
+            "rusqlite",
+            "sqlx,rusqlite",
+            "info,wran",
+            "muster_actors=loud",
+            "6",
+            "info,7",
+            "wrning",
+        ] {
             let problem = filter(text).unwrap_err();
-            assert!(problem.contains("is not a log level. Use off, error, warn"), "{problem}");
+            assert!(
+                problem.contains("is not a log level. Use off, error, warn"),
+                "{problem}"
+            );
         }
     }
 }

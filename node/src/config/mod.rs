@@ -16,7 +16,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use muster_actors::settings::{
-    ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings, TaskSettings,
+    ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings,
+    TaskSettings,
 };
 use muster_cluster::config::ClusterConfig;
 use muster_platform::error::ConfigError;
@@ -202,7 +203,11 @@ pub struct AccountsConfig {
 
 impl Default for AccountsConfig {
     fn default() -> Self {
-        Self { open_registration: true, session_ttl_ms: 86_400_000, new_agents: DefaultAudience::default() }
+        Self {
+            open_registration: true,
+            session_ttl_ms: 86_400_000,
+            new_agents: DefaultAudience::default(),
+        }
     }
 }
 
@@ -231,7 +236,10 @@ pub struct LogConfig {
 
 impl Default for LogConfig {
     fn default() -> Self {
-        Self { format: LogFormat::Auto, level: "info".into() }
+        Self {
+            format: LogFormat::Auto,
+            level: "info".into(),
+        }
     }
 }
 
@@ -260,7 +268,10 @@ pub struct DrainConfig {
 
 impl Default for DrainConfig {
     fn default() -> Self {
-        Self { timeout_ms: 10_000, unready_ms: 0 }
+        Self {
+            timeout_ms: 10_000,
+            unready_ms: 0,
+        }
     }
 }
 
@@ -303,16 +314,26 @@ impl ProtocolConfig {
 
 /// The secret that nodes share, from the environment; like the operator's token it is no setting.
 #[must_use]
-#[allow(clippy::disallowed_methods, reason = "this is the module the lint leaves the environment to")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "this is the module the lint leaves the environment to"
+)]
 pub fn cluster_secret() -> Option<String> {
-    std::env::var("MUSTER_CLUSTER_SECRET").ok().and_then(|text| given(&text))
+    std::env::var("MUSTER_CLUSTER_SECRET")
+        .ok()
+        .and_then(|text| given(&text))
 }
 
 /// The operator's token, from the environment; it is a secret, so it is no setting.
 #[must_use]
-#[allow(clippy::disallowed_methods, reason = "this is the module the lint leaves the environment to")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "this is the module the lint leaves the environment to"
+)]
 pub fn operator_token() -> Option<String> {
-    std::env::var("MUSTER_ADMIN_TOKEN").ok().and_then(|text| given(&text))
+    std::env::var("MUSTER_ADMIN_TOKEN")
+        .ok()
+        .and_then(|text| given(&text))
 }
 
 /// The address of a node on this machine that has this process's environment.
@@ -320,11 +341,25 @@ pub fn operator_token() -> Option<String> {
 pub fn local_url() -> String {
     let is_relevant =
         |(name, _): &(String, String)| name == "MUSTER_CONFIG" || name.starts_with("MUSTER_HTTP_");
-    let environment: Vec<_> = environment().unwrap_or_default().into_iter().filter(is_relevant).collect();
-    let file = environment.iter().find(|(name, _)| name == "MUSTER_CONFIG").and_then(|(_, path)| given(path));
-    let sources = Sources { file: file.map(PathBuf::from), environment, flags: Vec::new() };
+    let environment: Vec<_> = environment()
+        .unwrap_or_default()
+        .into_iter()
+        .filter(is_relevant)
+        .collect();
+    let file = environment
+        .iter()
+        .find(|(name, _)| name == "MUSTER_CONFIG")
+        .and_then(|(_, path)| given(path));
+    let sources = Sources {
+        file: file.map(PathBuf::from),
+        environment,
+        flags: Vec::new(),
+    };
     let http = layers::read(&sources).unwrap_or_default().http;
-    let place = http.listen.replace("0.0.0.0:", "127.0.0.1:").replace("[::]:", "[::1]:");
+    let place = http
+        .listen
+        .replace("0.0.0.0:", "127.0.0.1:")
+        .replace("[::]:", "[::1]:");
     match http.tls_certificate {
         Some(_) => format!("https://{}", place.replace("127.0.0.1:", "localhost:")),
         None => format!("http://{place}"),
@@ -335,14 +370,20 @@ pub fn local_url() -> String {
 /// leave around it. `None` if the value is empty.
 #[must_use]
 pub fn given(text: &str) -> Option<String> {
-    Some(value::bare(text)).filter(|text| !text.is_empty()).map(str::to_owned)
+    Some(value::bare(text))
+        .filter(|text| !text.is_empty())
+        .map(str::to_owned)
 }
 
 /// What a node warns of at its start: variables that it ignores, and settings that keep very little.
 pub fn warnings(config: &Config) -> Result<Vec<String>, ConfigError> {
     let mut warnings = unknown_variables(&environment()?)?;
-    warnings
-        .extend(config.retention_warnings().iter().map(|warning| format!("{warning} {RETENTION_ADVICE}")));
+    warnings.extend(
+        config
+            .retention_warnings()
+            .iter()
+            .map(|warning| format!("{warning} {RETENTION_ADVICE}")),
+    );
     Ok(warnings)
 }
 
@@ -350,7 +391,9 @@ pub fn warnings(config: &Config) -> Result<Vec<String>, ConfigError> {
 pub fn environment() -> Result<Vec<(String, String)>, ConfigError> {
     let mut variables = Vec::new();
     for (name, value) in std::env::vars_os() {
-        let Ok(name) = name.into_string() else { continue };
+        let Ok(name) = name.into_string() else {
+            continue;
+        };
         match value.into_string() {
             Ok(value) => variables.push((name, value)),
             Err(_) if name.starts_with(layers::PREFIX) => {

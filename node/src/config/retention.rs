@@ -78,11 +78,17 @@ impl Config {
     pub fn retention_warnings(&self) -> Vec<String> {
         let mut warnings: Vec<String> = PERIODS
             .iter()
-            .filter_map(|period| short_period(period.setting, (period.ms)(self)?, period.consequence))
+            .filter_map(|period| {
+                short_period(period.setting, (period.ms)(self)?, period.consequence)
+            })
             .collect();
         for (setting, value, least) in [
             ("limits.team_entries_max", self.limits.team_entries_max, 1),
-            ("limits.team_entries_bytes_max", self.limits.team_entries_bytes_max, TEAM_BYTES_MIN),
+            (
+                "limits.team_entries_bytes_max",
+                self.limits.team_entries_bytes_max,
+                TEAM_BYTES_MIN,
+            ),
         ] {
             if value < least {
                 warnings.push(format!(
@@ -112,14 +118,23 @@ mod tests {
         for Period { setting, .. } in PERIODS {
             for slip in ["30", "365", "6m", "86400", "2592000", "31536000"] {
                 let warnings = warnings(setting, slip).unwrap();
-                assert!(matches!(&warnings[..], [only] if only.starts_with(setting)), "{setting}={slip}");
+                assert!(
+                    matches!(&warnings[..], [only] if only.starts_with(setting)),
+                    "{setting}={slip}"
+                );
             }
             for meant in ["1h", "90min", "12h", "1d", "30D"] {
-                assert!(warnings(setting, meant).unwrap().is_empty(), "{setting}={meant}");
+                assert!(
+                    warnings(setting, meant).unwrap().is_empty(),
+                    "{setting}={meant}"
+                );
             }
             for unclear in ["6M", "6 M", "6mo", "1y"] {
                 let error = warnings(setting, unclear).unwrap_err();
-                assert!(error.0.starts_with(setting) && error.0.contains("180d"), "{error}");
+                assert!(
+                    error.0.starts_with(setting) && error.0.contains("180d"),
+                    "{error}"
+                );
             }
         }
         assert!(warnings("drain.timeout_ms", "6M").unwrap().is_empty());
@@ -141,8 +156,15 @@ mod tests {
 
     #[test]
     fn every_retention_is_listed() {
-        for name in setting_names().unwrap().iter().filter(|name| name.ends_with("retention_ms")) {
-            assert!(PERIODS.iter().any(|period| period.setting == name.as_str()), "{name}");
+        for name in setting_names()
+            .unwrap()
+            .iter()
+            .filter(|name| name.ends_with("retention_ms"))
+        {
+            assert!(
+                PERIODS.iter().any(|period| period.setting == name.as_str()),
+                "{name}"
+            );
         }
     }
 }

@@ -76,8 +76,8 @@ impl Serialize for StoreUrl {
 
 impl<'de> Deserialize<'de> for StoreUrl {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text =
-            String::deserialize(deserializer).map_err(|_| serde::de::Error::custom("must be a string"))?;
+        let text = String::deserialize(deserializer)
+            .map_err(|_| serde::de::Error::custom("must be a string"))?;
         Self::parse(&text).map_err(serde::de::Error::custom)
     }
 }
@@ -89,7 +89,10 @@ mod tests {
     #[test]
     fn no_form_shows_the_password() {
         let cases = [
-            ("postgres://me:geheim@db:5432/muster", "postgres://me:***@db:5432/muster"),
+            (
+                "postgres://me:geheim@db:5432/muster",
+                "postgres://me:***@db:5432/muster",
+            ),
             (
                 "postgresql://me:ge@he/im@db/muster?sslmode=require",
                 "postgresql://me:***@db/muster?sslmode=require",
@@ -110,7 +113,11 @@ mod tests {
         // Even where the URL is not one.
         let broken = StoreUrl::parse(cases[4].0).unwrap();
         assert!(!format!("{broken:?}").contains("heim"), "{broken:?}");
-        assert!(!StoreUrl::parse("mysql://me:geheim@db").unwrap_err().contains("geheim"));
+        assert!(
+            !StoreUrl::parse("mysql://me:geheim@db")
+                .unwrap_err()
+                .contains("geheim")
+        );
         let error = serde_json::from_str::<StoreUrl>(r#"["geheim"]"#).unwrap_err();
         assert!(!error.to_string().contains("geheim"), "{error}");
     }

@@ -42,11 +42,16 @@ pub fn from_text(path: &[String], sample: &Value, text: &str) -> Value {
             Some(Value::Array(items)) => vec![Value::Array(items)],
             _ => vec![list(bare)],
         },
-        _ => [parsed, parse(bare), json(bare)].into_iter().flatten().collect(),
+        _ => [parsed, parse(bare), json(bare)]
+            .into_iter()
+            .flatten()
+            .collect(),
     };
     let fitting = readings.iter().find(|reading| fits(path, reading)).cloned();
     // What does not fit is refused by the check that names it.
-    fitting.or_else(|| readings.into_iter().next()).unwrap_or_else(|| Value::String(bare.to_owned()))
+    fitting
+        .or_else(|| readings.into_iter().next())
+        .unwrap_or_else(|| Value::String(bare.to_owned()))
 }
 
 /// Converts a value from a file, which already has a type. If that is not the setting's type, the value is parsed as
@@ -59,9 +64,10 @@ pub fn from_file(path: &[String], sample: &Value, value: Value) -> Value {
             return fitting.unwrap_or(value);
         }
         (Value::String(text), _) => text.clone(),
-        (Value::Integer(_) | Value::Float(_) | Value::Boolean(_) | Value::Datetime(_), Value::String(_)) => {
-            value.to_string()
-        }
+        (
+            Value::Integer(_) | Value::Float(_) | Value::Boolean(_) | Value::Datetime(_),
+            Value::String(_),
+        ) => value.to_string(),
         _ => return value,
     };
     from_text(path, sample, &text)
@@ -70,7 +76,11 @@ pub fn from_file(path: &[String], sample: &Value, value: Value) -> Value {
 /// What TOML makes of a text.
 fn parse(text: &str) -> Option<Value> {
     let mut table: Table = format!("value = {}", trimmed(text)).parse().ok()?;
-    if table.len() == 1 { table.remove("value") } else { None }
+    if table.len() == 1 {
+        table.remove("value")
+    } else {
+        None
+    }
 }
 
 fn json(text: &str) -> Option<Value> {
@@ -79,9 +89,14 @@ fn json(text: &str) -> Option<Value> {
 
 /// A text, and for a setting that takes certain words only, the word.
 fn texts(text: &str) -> Vec<Value> {
-    let is_word = text.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_');
+    let is_word = text
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_');
     let word = is_word.then(|| Value::String(text.to_lowercase()));
-    [Some(Value::String(text.to_owned())), word].into_iter().flatten().collect()
+    [Some(Value::String(text.to_owned())), word]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 fn truth(text: &str) -> Option<Value> {
@@ -94,8 +109,14 @@ fn truth(text: &str) -> Option<Value> {
 }
 
 fn list(text: &str) -> Value {
-    let inside = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
-    let items = inside.split([',', ';', '\n']).map(bare).filter(|item| !item.is_empty());
+    let inside = text
+        .strip_prefix('[')
+        .and_then(|text| text.strip_suffix(']'))
+        .unwrap_or(text);
+    let items = inside
+        .split([',', ';', '\n'])
+        .map(bare)
+        .filter(|item| !item.is_empty());
     Value::Array(items.map(|item| Value::String(item.to_owned())).collect())
 }
 
@@ -118,31 +139,43 @@ fn number(path: &[String], text: &str) -> Option<Value> {
     let name = path.last()?;
     if name.ends_with("_ms") {
         // Months taken for minutes would delete nearly everything. Elsewhere M stays minutes, so that nodes still start.
-        let deletes = PERIODS.iter().any(|period| period.setting == path.join("."));
-        let text = if deletes { text.to_owned() } else { text.to_lowercase() };
-        return duration::parse_ms(&text.replace('_', "")).ok().filter(|ms| *ms >= 0).map(Value::Integer);
+        let deletes = PERIODS
+            .iter()
+            .any(|period| period.setting == path.join("."));
+        let text = if deletes {
+            text.to_owned()
+        } else {
+            text.to_lowercase()
+        };
+        return duration::parse_ms(&text.replace('_', ""))
+            .ok()
+            .filter(|ms| *ms >= 0)
+            .map(Value::Integer);
     }
     if !name.contains("_bytes") {
         return None;
     }
     let (digits, unit) = text.split_at(text.find(|c: char| c.is_alphabetic())?);
     let unit = unit.to_lowercase();
-    let (_, factor) = SIZES.iter().find(|(names, _)| names.contains(&unit.as_str()))?;
+    let (_, factor) = SIZES
+        .iter()
+        .find(|(names, _)| names.contains(&unit.as_str()))?;
     let (whole, fraction) = digits.trim().split_once('.').unwrap_or((digits.trim(), ""));
     // Computed in integers, so that `1.5kB` is exactly 1500.
     let digits: u64 = format!("{whole}{fraction}").replace('_', "").parse().ok()?;
     let scale = 10_u64.checked_pow(u32::try_from(fraction.len()).ok()?)?;
     let product = digits.checked_mul(*factor)?;
     let value = i64::try_from(product / scale).ok()?;
-    product.is_multiple_of(scale).then_some(Value::Integer(value))
+    product
+        .is_multiple_of(scale)
+        .then_some(Value::Integer(value))
 }
 
 /// Whether a setting takes a value, as far as types go.
 fn fits(path: &[String], value: &Value) -> bool {
-    let nested = path
-        .iter()
-        .rev()
-        .fold(value.clone(), |inner, name| Value::Table(Table::from_iter([(name.clone(), inner)])));
+    let nested = path.iter().rev().fold(value.clone(), |inner, name| {
+        Value::Table(Table::from_iter([(name.clone(), inner)]))
+    });
     nested.try_into::<Config>().is_ok()
 }
 
@@ -159,19 +192,40 @@ mod tests {
 
     #[test]
     fn blanks_and_quotes_around_a_value_are_no_part_of_it() {
-        for text in
-            ["/data", "/data\r", " /data\n", "\"/data\"", "'/data'\r\n", "“/data”", "\u{feff}/data\u{a0}"]
-        {
+        for text in [
+            "/data",
+            "/data\r",
+            " /data\n",
+            "\"/data\"",
+            "'/data'\r\n",
+            "“/data”",
+            "\u{feff}/data\u{a0}",
+        ] {
             assert_eq!(
-                with("store.data_dir", text).unwrap().store.data_dir.to_str(),
+                with("store.data_dir", text)
+                    .unwrap()
+                    .store
+                    .data_dir
+                    .to_str(),
                 Some("/data"),
                 "{text:?}"
             );
         }
-        for (text, kept) in
-            [("/a b", "/a b"), ("\"a\"/\"b\"", "\"a\"/\"b\""), ("it's", "it's"), ("\"a\\tb\"", "a\tb")]
-        {
-            assert_eq!(with("store.data_dir", text).unwrap().store.data_dir.to_str(), Some(kept), "{text:?}");
+        for (text, kept) in [
+            ("/a b", "/a b"),
+            ("\"a\"/\"b\"", "\"a\"/\"b\""),
+            ("it's", "it's"),
+            ("\"a\\tb\"", "a\tb"),
+        ] {
+            assert_eq!(
+                with("store.data_dir", text)
+                    .unwrap()
+                    .store
+                    .data_dir
+                    .to_str(),
+                Some(kept),
+                "{text:?}"
+            );
         }
     }
 
@@ -179,17 +233,35 @@ mod tests {
     fn a_text_takes_what_looks_like_something_else() {
         for text in ["1", "01", "1.50", "true", "2026-01-01", "\"1\""] {
             let config = with("cluster.node", text).unwrap();
-            assert_eq!(config.cluster.node.as_deref(), Some(text.trim_matches('"')), "{text}");
+            assert_eq!(
+                config.cluster.node.as_deref(),
+                Some(text.trim_matches('"')),
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn yes_and_no_have_many_names() {
-        for text in ["true", "True", "TRUE", "yes", "on", "1", "\"true\"", "Yes\r"] {
-            assert!(with("http.allow_plaintext", text).unwrap().http.allow_plaintext, "{text:?}");
+        for text in [
+            "true", "True", "TRUE", "yes", "on", "1", "\"true\"", "Yes\r",
+        ] {
+            assert!(
+                with("http.allow_plaintext", text)
+                    .unwrap()
+                    .http
+                    .allow_plaintext,
+                "{text:?}"
+            );
         }
         for text in ["false", "No", "off", "0"] {
-            assert!(!with("accounts.open_registration", text).unwrap().accounts.open_registration, "{text}");
+            assert!(
+                !with("accounts.open_registration", text)
+                    .unwrap()
+                    .accounts
+                    .open_registration,
+                "{text}"
+            );
         }
         assert!(with("http.allow_plaintext", "perhaps").is_err());
     }
@@ -205,11 +277,18 @@ mod tests {
             ("1_000", 1_000),
             ("'250 ms'", 250),
         ] {
-            assert_eq!(with("drain.timeout_ms", text).unwrap().drain.timeout_ms, ms, "{text}");
+            assert_eq!(
+                with("drain.timeout_ms", text).unwrap().drain.timeout_ms,
+                ms,
+                "{text}"
+            );
         }
         for (text, bytes) in [("2MiB", 2 << 20), ("64k", 64 << 10), ("1 MB", 1_000_000)] {
             assert_eq!(
-                with("limits.http_body_bytes_max", text).unwrap().limits.http_body_bytes_max,
+                with("limits.http_body_bytes_max", text)
+                    .unwrap()
+                    .limits
+                    .http_body_bytes_max,
                 bytes,
                 "{text}"
             );
@@ -235,15 +314,33 @@ mod tests {
             "'[\"https://a.example\", \"https://b.example\"]'",
             "[https://a.example, https://b.example]",
         ] {
-            assert_eq!(with("http.origins", text).unwrap().http.origins, origins, "{text}");
-        }
-        assert_eq!(with("http.origins", "https://a.example").unwrap().http.origins, origins[..1]);
-        assert_eq!(with("log.format", "TEXT").unwrap().log.format, super::super::LogFormat::Text);
-        for text in
-            ["{tokens=5,period_ms=1000,burst=9}", "{\"tokens\": 5, \"period_ms\": 1000, \"burst\": 9}"]
-        {
             assert_eq!(
-                with("limits.joins_per_agent", text).unwrap().limits.joins_per_agent.burst,
+                with("http.origins", text).unwrap().http.origins,
+                origins,
+                "{text}"
+            );
+        }
+        assert_eq!(
+            with("http.origins", "https://a.example")
+                .unwrap()
+                .http
+                .origins,
+            origins[..1]
+        );
+        assert_eq!(
+            with("log.format", "TEXT").unwrap().log.format,
+            super::super::LogFormat::Text
+        );
+        for text in [
+            "{tokens=5,period_ms=1000,burst=9}",
+            "{\"tokens\": 5, \"period_ms\": 1000, \"burst\": 9}",
+        ] {
+            assert_eq!(
+                with("limits.joins_per_agent", text)
+                    .unwrap()
+                    .limits
+                    .joins_per_agent
+                    .burst,
                 9,
                 "{text}"
             );
@@ -255,7 +352,10 @@ mod tests {
         let file = "[log]\nlevel = \"Warning \"\nformat = \"Text\"\n[cluster]\nnode = 1\n[http]\nallow_plaintext = \"yes\"\norigins = \"https://a.example\"\n[drain]\ntimeout_ms = \"10s\"\n";
         let config = combine(Some(("muster.toml", file)), &[], &[]).unwrap();
         assert_eq!(config.cluster.node.as_deref(), Some("1"));
-        assert_eq!((config.http.allow_plaintext, config.drain.timeout_ms), (true, 10_000));
+        assert_eq!(
+            (config.http.allow_plaintext, config.drain.timeout_ms),
+            (true, 10_000)
+        );
         assert_eq!(config.http.origins, ["https://a.example"]);
         assert_eq!(config.log.format, super::super::LogFormat::Text);
     }

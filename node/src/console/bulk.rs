@@ -36,12 +36,14 @@ const WORKING_MS: u64 = 3_000;
 fn fields_of(form: &Form) -> Map<String, Value> {
     let given = |name| match (name, form.field(name)) {
         ("external_client", None) => form.field("q"),
-        ("status", status) => {
-            status.filter(|status| ["pending", "in_progress", "failed", "cancelled"].contains(status))
-        }
+        ("status", status) => status
+            .filter(|status| ["pending", "in_progress", "failed", "cancelled"].contains(status)),
         (_, text) => text,
     };
-    FIELDS.into_iter().filter_map(|name| Some((name.to_owned(), given(name)?.into()))).collect()
+    FIELDS
+        .into_iter()
+        .filter_map(|name| Some((name.to_owned(), given(name)?.into())))
+        .collect()
 }
 
 async fn send(
@@ -56,7 +58,12 @@ async fn send(
         *value = serde_json::from_str(without_mark(value.as_str().unwrap_or_default()))
             .unwrap_or_else(|_| value.clone());
     }
-    act_for(app, who.caller(), read_body(Value::from(request).to_string().as_bytes(), usize::MAX)?).await
+    act_for(
+        app,
+        who.caller(),
+        read_body(Value::from(request).to_string().as_bytes(), usize::MAX)?,
+    )
+    .await
 }
 
 fn page_with(fields: &Map<String, Value>) -> Value {
@@ -64,12 +71,13 @@ fn page_with(fields: &Map<String, Value>) -> Value {
 }
 
 pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Refused> {
-    let form = Params::parse(uri.query().unwrap_or_default()).map_err(|_| ErrorCode::MalformedRequest)?;
+    let form =
+        Params::parse(uri.query().unwrap_or_default()).map_err(|_| ErrorCode::MalformedRequest)?;
     let form = Form(form);
     let fields = fields_of(&form);
     let mut page = page_with(&fields);
-    let has_lost_status =
-        form.field("status").is_some_and(|status| status != "open") && !fields.contains_key("status");
+    let has_lost_status = form.field("status").is_some_and(|status| status != "open")
+        && !fields.contains_key("status");
     if has_lost_status || form.field("agent_id").is_some() || form.field("parent").is_some() {
         let message = "Bulk actions do not support some of your filters, so this action could affect more tasks than the \
          list showed. Check the filters below before you continue.";
@@ -91,7 +99,10 @@ pub async fn act(app: &App, who: &Administrator, form: &Form) -> Result<Response
     let fields = fields_of(form);
     let until_ms = app.core.environment.monotonic_ms() + WORKING_MS;
     let mut cursor = form.field("cursor").map(str::to_owned);
-    let mut done: usize = form.field("done").and_then(|done| done.parse().ok()).unwrap_or(0);
+    let mut done: usize = form
+        .field("done")
+        .and_then(|done| done.parse().ok())
+        .unwrap_or(0);
     let mut refused = Vec::new();
     loop {
         let result = send(app, who, &fields, json!({ "cursor": cursor })).await?;

@@ -13,12 +13,23 @@ pub fn charts(minutes: &[Figures]) -> [Value; 4] {
         json!({ "title": title, "page": page, "total": show(value(&sum(minutes))), "highest": show(highest), "bars": bars })
     };
     let count = |count: u64| count.to_string();
-    let first_token_ms =
-        |figures: &Figures| figures.first_chunk_ms.checked_div(figures.first_chunks).unwrap_or(0);
+    let first_token_ms = |figures: &Figures| {
+        figures
+            .first_chunk_ms
+            .checked_div(figures.first_chunks)
+            .unwrap_or(0)
+    };
     [
         chart("Tasks", "tasks", |figures| figures.tasks_created, count),
         chart("Tokens (chunks)", "tasks", |figures| figures.chunks, count),
-        chart("Time to first token", "queues", first_token_ms, |ms| duration(ms.cast_signed())),
-        chart("Failures", "tasks?status=failed", |figures| figures.tasks_failed, count),
+        chart("Time to first token", "queues", first_token_ms, |ms| {
+            duration(ms.cast_signed())
+        }),
+        chart(
+            "Failures",
+            "tasks?status=failed",
+            |figures| figures.tasks_failed,
+            count,
+        ),
     ]
 }

@@ -34,14 +34,24 @@ const TURNS: usize = 20;
 /// The DID of the playground's agent. It is unguessable, so that nobody can register it first.
 fn playground_did(app: &App, owner: Option<UserId>) -> String {
     let owner = owner.map(|user| *user.as_bytes()).unwrap_or_default();
-    format!("did:muster:playground-{}", hex(&hash(&[b"playground", &app.admin.session_key, &owner])[..12]))
+    format!(
+        "did:muster:playground-{}",
+        hex(&hash(&[b"playground", &app.admin.session_key, &owner])[..12])
+    )
 }
 
 /// A conversation and its client, for that agent's owner and the operator.
-async fn open(app: &App, who: &Administrator, id: ConversationId) -> Result<(Conversation, Agent), Refused> {
+async fn open(
+    app: &App,
+    who: &Administrator,
+    id: ConversationId,
+) -> Result<(Conversation, Agent), Refused> {
     let conversation = app.core.conversations.get(id).await?;
     let client = conversation.owner.client;
-    Ok((conversation, agents::own_agent(app, &who.standing_in_for(client), client).await?))
+    Ok((
+        conversation,
+        agents::own_agent(app, &who.standing_in_for(client), client).await?,
+    ))
 }
 
 pub async fn page(
@@ -51,9 +61,19 @@ pub async fn page(
     cursor: Option<String>,
 ) -> Result<Value, Refused> {
     let (conversation, client) = open(app, who, id).await?;
-    let page = PageRequest { limit: TURNS, ..PageParams { limit: None, cursor }.request(app)? };
-    let turns =
-        app.core.conversations.history(Requester::Account(&who.caller().principal), id, None, page).await?;
+    let page = PageRequest {
+        limit: TURNS,
+        ..PageParams {
+            limit: None,
+            cursor,
+        }
+        .request(app)?
+    };
+    let turns = app
+        .core
+        .conversations
+        .history(Requester::Account(&who.caller().principal), id, None, page)
+        .await?;
     let shown = |turn: &TurnView| {
         json!({
             "id": turn.id, "status": turn.status, "last_seq": turn.last_seq, "created_at": turn.created_at,
@@ -71,7 +91,11 @@ pub async fn page(
     }))
 }
 
-pub async fn playground(app: &App, who: &Administrator, capability: Option<&str>) -> Result<Value, Refused> {
+pub async fn playground(
+    app: &App,
+    who: &Administrator,
+    capability: Option<&str>,
+) -> Result<Value, Refused> {
     let pools: Vec<_> = app.admin.pools(who.user()).await?.into_values().collect();
     let inputs: Vec<_> = app
         .core
@@ -94,7 +118,10 @@ struct Provider {
 
 /// The caller's newest agent with this capability, and one that is online if there is any.
 async fn provider(app: &App, who: &Administrator, capability: &str) -> Result<Provider, Refused> {
-    for status in ["online", "active"].into_iter().filter(|_| !capability.is_empty()) {
+    for status in ["online", "active"]
+        .into_iter()
+        .filter(|_| !capability.is_empty())
+    {
         let query = ListQuery {
             capability: Some(capability.into()),
             status: Some(status.into()),
@@ -122,12 +149,21 @@ async fn provider(app: &App, who: &Administrator, capability: &str) -> Result<Pr
 
 async fn playground_agent(app: &App, owner: Option<UserId>) -> Result<Agent, Refused> {
     let did = playground_did(app, owner);
-    if matches!(app.core.agents.by_did(&did).await, Err(StoreError::NotFound)) {
+    if matches!(
+        app.core.agents.by_did(&did).await,
+        Err(StoreError::NotFound)
+    ) {
         let agent = json!({
             "name": "Playground", "did": did, "capabilities": [], "pricing_model": "fixed", "base_price": "0",
             "visible_to": "owner", "takes_work_from": "owner",
         });
-        agents::add(app, read_object(&json!({ "agent": agent }).to_string())?, owner, None).await?;
+        agents::add(
+            app,
+            read_object(&json!({ "agent": agent }).to_string())?,
+            owner,
+            None,
+        )
+        .await?;
     }
     Ok(Some(app.core.agents.by_did(&did).await?)
         .filter(|agent| agent.owner == owner)
@@ -146,18 +182,32 @@ pub async fn begin(
 ) -> Result<ConversationId, Refused> {
     let provider = provider(app, who, capability).await?;
     let has_pool = provider.owner.is_some()
-        && app.admin.pools(provider.owner).await?.contains_key(&normalized(capability));
+        && app
+            .admin
+            .pools(provider.owner)
+            .await?
+            .contains_key(&normalized(capability));
     let mut request = turn(message);
     request.capability = Some(capability.into());
     request.provider_agent_id = (!has_pool).then_some(provider.id);
     let client = playground_agent(app, provider.owner).await?;
     let name = format!("playground-{}", hex(&app.core.environment.random::<6>()));
-    let (sent, _) = Box::pin(app.core.conversations.send(Sender::Agent(&client), &name, request)).await?;
+    let (sent, _) = Box::pin(
+        app.core
+            .conversations
+            .send(Sender::Agent(&client), &name, request),
+    )
+    .await?;
     who.audit("send turn", &sent.id);
     Ok(sent.conversation_id.ok_or(ErrorCode::Internal)?)
 }
 
-pub async fn send(app: &App, who: &Administrator, id: ConversationId, message: &str) -> Result<(), Refused> {
+pub async fn send(
+    app: &App,
+    who: &Administrator,
+    id: ConversationId,
+    message: &str,
+) -> Result<(), Refused> {
     let (conversation, client) = open(app, who, id).await?;
     if client.did != playground_did(app, client.owner) {
         return Err(Refusal::saying(
@@ -167,9 +217,12 @@ pub async fn send(app: &App, who: &Administrator, id: ConversationId, message: &
         )
         .into());
     }
-    let (sent, _) =
-        Box::pin(app.core.conversations.send(Sender::Agent(&client), &conversation.name, turn(message)))
-            .await?;
+    let (sent, _) = Box::pin(app.core.conversations.send(
+        Sender::Agent(&client),
+        &conversation.name,
+        turn(message),
+    ))
+    .await?;
     who.audit("send turn", &sent.id);
     Ok(())
 }

@@ -43,25 +43,34 @@ fn readable(json: &Json) -> String {
 pub fn parts(app: &App, list: Option<&Json>) -> Vec<Value> {
     let all: Vec<Json> = list.and_then(|list| list.parse().ok()).unwrap_or_default();
     let omitted = all.len().saturating_sub(PARTS_MAX);
-    let mut shown =
-        Vec::from_iter((omitted > 0).then(|| part("omitted", &format!("{omitted} earlier parts"), &[])));
+    let mut shown = Vec::from_iter(
+        (omitted > 0).then(|| part("omitted", &format!("{omitted} earlier parts"), &[])),
+    );
     let mut calls = HashMap::new();
     for json in &all[omitted..] {
         let fields = Object::of(Some(json));
         let field = |name| fields.get(name).map(readable);
         match &*fields.kind() {
-            kind @ ("text" | "reasoning" | "message") => push_text(&mut shown, kind, &fields.text("text")),
+            kind @ ("text" | "reasoning" | "message") => {
+                push_text(&mut shown, kind, &fields.text("text"))
+            }
             "tool_call" => {
                 calls.insert(fields.string("id"), shown.len());
                 shown.push(part(
                     "tool",
                     &fields.text("name"),
-                    &[("Arguments", Some(formatted(&fields.text("arguments")))), ("Result", None)],
+                    &[
+                        ("Arguments", Some(formatted(&fields.text("arguments")))),
+                        ("Result", None),
+                    ],
                 ));
             }
             "tool_result" => {
                 let result = field("error").map_or(
-                    ("Result", field("output").or_else(|| fields.is("denied").then(|| "denied".into()))),
+                    (
+                        "Result",
+                        field("output").or_else(|| fields.is("denied").then(|| "denied".into())),
+                    ),
                     |error| ("Error", Some(error)),
                 );
                 match calls.get(&fields.string("call")) {
@@ -83,7 +92,11 @@ pub fn parts(app: &App, list: Option<&Json>) -> Vec<Value> {
                     .or_else(|| field("value"))
                     .or_else(|| field("error"));
                 shown.push(part(
-                    if fields.text("by") == "default" { "default" } else { "answer" },
+                    if fields.text("by") == "default" {
+                        "default"
+                    } else {
+                        "answer"
+                    },
                     &said.unwrap_or_default(),
                     &[],
                 ));
@@ -93,15 +106,21 @@ pub fn parts(app: &App, list: Option<&Json>) -> Vec<Value> {
                 &format!("{} ({})", fields.text("name"), fields.text("status")),
                 &[],
             )),
-            "data" => shown.push(part("data", &fields.text("name"), &[("Data", field("data"))])),
-            "file" => shown.push(match json.parse().ok().as_ref().and_then(Reference::in_part) {
-                Some(stored) => file_link(app, stored.file, &fields.text("name")),
-                None => part(
-                    "file",
-                    &fields.text("name"),
-                    &[("Type", field("media_type")), ("Address", field("url"))],
-                ),
-            }),
+            "data" => shown.push(part(
+                "data",
+                &fields.text("name"),
+                &[("Data", field("data"))],
+            )),
+            "file" => shown.push(
+                match json.parse().ok().as_ref().and_then(Reference::in_part) {
+                    Some(stored) => file_link(app, stored.file, &fields.text("name")),
+                    None => part(
+                        "file",
+                        &fields.text("name"),
+                        &[("Type", field("media_type")), ("Address", field("url"))],
+                    ),
+                },
+            ),
             _ => {}
         }
     }
@@ -110,8 +129,21 @@ pub fn parts(app: &App, list: Option<&Json>) -> Vec<Value> {
 
 /// For a caller that has found the file to be held by a task that the person may see.
 pub fn file_link(app: &App, file: FileId, name: &str) -> Value {
-    let mut link = part("file", &if name.is_empty() { file.to_string() } else { name.into() }, &[]);
-    link["href"] = app.core.files.signer.url_for_page("", file, app.core.environment.now()).into();
+    let mut link = part(
+        "file",
+        &if name.is_empty() {
+            file.to_string()
+        } else {
+            name.into()
+        },
+        &[],
+    );
+    link["href"] = app
+        .core
+        .files
+        .signer
+        .url_for_page("", file, app.core.environment.now())
+        .into();
     link
 }
 
@@ -121,8 +153,14 @@ fn part(kind: &str, text: &str, documents: &[(&str, Option<String>)]) -> Value {
 
 /// Joins text that only a hidden part, such as a step, has divided.
 fn push_text(shown: &mut Vec<Value>, kind: &str, text: &str) {
-    let before = shown.pop_if(|last| kind == "text" && last["kind"] == kind).unwrap_or_default();
-    shown.push(part(kind, &[before["text"].as_str().unwrap_or_default(), text].concat(), &[]));
+    let before = shown
+        .pop_if(|last| kind == "text" && last["kind"] == kind)
+        .unwrap_or_default();
+    shown.push(part(
+        kind,
+        &[before["text"].as_str().unwrap_or_default(), text].concat(),
+        &[],
+    ));
 }
 
 pub fn questions(open: &[Question]) -> Vec<Value> {

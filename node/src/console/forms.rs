@@ -30,7 +30,10 @@ pub(super) struct Form(pub Params);
 
 impl Form {
     pub fn field(&self, name: &str) -> Option<&str> {
-        self.0.text(name).map(str::trim).filter(|text| !text.is_empty())
+        self.0
+            .text(name)
+            .map(str::trim)
+            .filter(|text| !text.is_empty())
     }
 
     /// The page to return to, which is always one of the console.
@@ -38,7 +41,9 @@ impl Form {
         let is_own = |back: &&str| {
             let path = back.split('?').next().unwrap_or_default();
             path.starts_with("/console/")
-                && path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-".contains(&byte))
+                && path
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b"/-".contains(&byte))
                 && back.bytes().all(|byte| byte.is_ascii_graphic())
         };
         self.field("back").filter(is_own).unwrap_or("/console")
@@ -57,18 +62,26 @@ pub async fn submit(app: State, origin: Origin, head: Parts, body: Bytes) -> Res
         ["sign-out"] => {
             return ([(SET_COOKIE, session::removal())], Redirect::to("/console")).into_response();
         }
-        ["sign-in"] => form.field("token").and_then(Secret::presented).map(|token| Session::new(&app, token)),
+        ["sign-in"] => form
+            .field("token")
+            .and_then(Secret::presented)
+            .map(|token| Session::new(&app, token)),
         _ => Session::of(&app, &head.headers),
     };
     let Some(session) = session else {
         return refused(&app, None, &ErrorCode::Unauthenticated.into(), form.back());
     };
-    let who = match session.authenticate(&app, origin.address, Scope::Read).await {
+    let who = match session
+        .authenticate(&app, origin.address, Scope::Read)
+        .await
+    {
         Ok(who) => who,
         Err(refusal) => return refused(&app, None, &refusal, form.back()),
     };
     let done = if path == ["sign-in"] {
-        let cookie = session.cookie(&app, &head.headers).ok_or(ErrorCode::Internal.into());
+        let cookie = session
+            .cookie(&app, &head.headers)
+            .ok_or(ErrorCode::Internal.into());
         cookie.map(|cookie| ([(SET_COOKIE, cookie)], Redirect::to(form.back())).into_response())
     } else {
         Box::pin(change(app.clone(), who.clone(), &path, &form)).await
@@ -76,7 +89,12 @@ pub async fn submit(app: State, origin: Origin, head: Parts, body: Bytes) -> Res
     done.unwrap_or_else(|Refused(refusal)| refused(&app, Some(&who), &refusal, form.back()))
 }
 
-async fn change(app: State, who: Administrator, path: &[&str], form: &Form) -> Result<Response, Refused> {
+async fn change(
+    app: State,
+    who: Administrator,
+    path: &[&str],
+    form: &Form,
+) -> Result<Response, Refused> {
     let caller = who.caller().clone();
     caller.principal.require(Scope::Write)?;
     match *path {
@@ -93,19 +111,34 @@ async fn change(app: State, who: Administrator, path: &[&str], form: &Form) -> R
         ["rules", verb] => Box::pin(rules::change(&app, &who, verb, form)).await?,
         ["schedules", id, verb] => Box::pin(change_schedule(app, who, id, verb)).await?,
         ["tasks", id, "retry"] => {
-            let from = form.field("from").map(|from| from.parse::<u32>().map_or(json!(from), Value::from));
+            let from = form
+                .field("from")
+                .map(|from| from.parse::<u32>().map_or(json!(from), Value::from));
             let request = body(&json!({ "from": from }))?;
-            let task = actions::retry_task(app, who, Key(None), Id(path_id(id)?), request).await?.data();
-            return Ok(Redirect::to(&format!("/console/tasks/{}", task["id"].as_str().unwrap_or(id)))
-                .into_response());
+            let task = actions::retry_task(app, who, Key(None), Id(path_id(id)?), request)
+                .await?
+                .data();
+            return Ok(Redirect::to(&format!(
+                "/console/tasks/{}",
+                task["id"].as_str().unwrap_or(id)
+            ))
+            .into_response());
         }
         ["tasks", id, "reassign"] => {
             // First, so that the answer tells nobody else whether a DID exists.
-            let client = who.standing_in_for(app.core.tasks.queries.get(path_id(id)?).await?.client);
+            let client =
+                who.standing_in_for(app.core.tasks.queries.get(path_id(id)?).await?.client);
             let task = in_role(&app, &client, path_id(id)?, Role::Client).await?;
-            let provider = by_name(&app, form.field("provider").unwrap_or_default()).await?.id;
-            actions::reassign_task(app, who, Id(task.id), body(&json!({ "provider_agent_id": provider }))?)
-                .await?;
+            let provider = by_name(&app, form.field("provider").unwrap_or_default())
+                .await?
+                .id;
+            actions::reassign_task(
+                app,
+                who,
+                Id(task.id),
+                body(&json!({ "provider_agent_id": provider }))?,
+            )
+            .await?;
         }
         [list @ ("tasks" | "agents" | "users"), id, "delete"] => {
             Box::pin(delete(app, &who, list, id)).await?
@@ -122,17 +155,23 @@ async fn change(app: State, who: Administrator, path: &[&str], form: &Form) -> R
             admin::instances::remove_instance(app, who, Pair(class, name)).await?;
         }
         ["apps"] => {
-            let made = apps::create(app, caller, body(&json!({ "name": form.field("name") }))?).await?;
+            let made =
+                apps::create(app, caller, body(&json!({ "name": form.field("name") }))?).await?;
             who.audit_change(&creation("create app", None, &made.data()));
         }
         ["apps", id, "keys"] => {
-            let patterns = form
-                .field("patterns")
-                .map(|text| text.split([',', ' ']).filter(|part| !part.is_empty()).collect::<Vec<_>>());
+            let patterns = form.field("patterns").map(|text| {
+                text.split([',', ' '])
+                    .filter(|part| !part.is_empty())
+                    .collect::<Vec<_>>()
+            });
             let request = json!({ "type": form.field("type"), "label": form.field("label"), "channel_patterns": patterns });
-            let key = apps::create_key(app.clone(), caller, Id(path_id(id)?), body(&request)?).await?.data();
+            let key = apps::create_key(app.clone(), caller, Id(path_id(id)?), body(&request)?)
+                .await?
+                .data();
             who.audit_change(&creation("create app key", Some(id), &key));
-            let page = json!({ "view": "new-key", "title": "New key", "key": key, "back": form.back() });
+            let page =
+                json!({ "view": "new-key", "title": "New key", "key": key, "back": form.back() });
             return Ok(respond(&app, StatusCode::CREATED, Some(&who), page));
         }
         ["apps", id, "keys", key, "revoke"] => {
@@ -153,7 +192,12 @@ async fn change(app: State, who: Administrator, path: &[&str], form: &Form) -> R
 }
 
 /// Messages, answers and stops.
-async fn converse(app: &App, who: &Administrator, path: &[&str], form: &Form) -> Result<Response, Refused> {
+async fn converse(
+    app: &App,
+    who: &Administrator,
+    path: &[&str],
+    form: &Form,
+) -> Result<Response, Refused> {
     // Browsers send every line break of a form as CRLF.
     let text = |name| form.0.text(name).unwrap_or_default().replace("\r\n", "\n");
     match *path {
@@ -164,7 +208,14 @@ async fn converse(app: &App, who: &Administrator, path: &[&str], form: &Form) ->
         ["conversations", id] => chat::send(app, who, path_id(id)?, &text("message")).await?,
         ["conversations", id, "stop"] => chat::stop(app, who, path_id(id)?).await?,
         ["tasks", id, "answer"] => {
-            task::answer(app, who, path_id(id)?, &text("question"), text("value").trim()).await?
+            task::answer(
+                app,
+                who,
+                path_id(id)?,
+                &text("question"),
+                text("value").trim(),
+            )
+            .await?
         }
         _ => return Err(ErrorCode::RouteNotFound.into()),
     }
@@ -172,11 +223,18 @@ async fn converse(app: &App, who: &Administrator, path: &[&str], form: &Form) ->
 }
 
 /// The page that follows shows what became of a run.
-async fn change_schedule(app: State, who: Administrator, id: &str, verb: &str) -> Result<(), Refused> {
+async fn change_schedule(
+    app: State,
+    who: Administrator,
+    id: &str,
+    verb: &str,
+) -> Result<(), Refused> {
     let id = Id(path_id(id)?);
     match verb {
         "pause" | "resume" => {
-            let patch = Body(SchedulePatch { paused: verb == "pause" });
+            let patch = Body(SchedulePatch {
+                paused: verb == "pause",
+            });
             actions::pause_schedule_by_id(app, who, id, patch).await?
         }
         "run" => actions::run_schedule_by_id(app, who, id).await?,
@@ -189,12 +247,23 @@ async fn change_schedule(app: State, who: Administrator, id: &str, verb: &str) -
 async fn delete(app: State, who: &Administrator, list: &str, id: &str) -> Result<(), Refused> {
     match list {
         "tasks" => {
-            let caller =
-                who.standing_in_for(app.core.tasks.queries.get_without_input(path_id(id)?).await?.client);
+            let caller = who.standing_in_for(
+                app.core
+                    .tasks
+                    .queries
+                    .get_without_input(path_id(id)?)
+                    .await?
+                    .client,
+            );
             erasure::remove_task(app, caller, Id(path_id(id)?)).await?
         }
         "agents" => {
-            erasure::remove_agent(app, who.standing_in_for(path_id(id)?), AgentInPath(path_id(id)?)).await?
+            erasure::remove_agent(
+                app,
+                who.standing_in_for(path_id(id)?),
+                AgentInPath(path_id(id)?),
+            )
+            .await?
         }
         _ if who.user().is_some() => return Err(ErrorCode::Forbidden.into()),
         _ => erasure::remove_user(app, Operator, Id(path_id(id)?)).await?,
@@ -215,10 +284,12 @@ async fn change_account(
     path: &[&str],
     form: &Form,
 ) -> Result<Response, Refused> {
-    let as_operator = || who.user().map_or(Ok(Operator), |_| Err(ErrorCode::Forbidden));
+    let as_operator = || {
+        who.user()
+            .map_or(Ok(Operator), |_| Err(ErrorCode::Forbidden))
+    };
     let show_secret = |secret: &Value| {
-        let page =
-            json!({ "view": "new-secret", "title": "New credential", "secret": secret, "back": form.back() });
+        let page = json!({ "view": "new-secret", "title": "New credential", "secret": secret, "back": form.back() });
         respond(&app, StatusCode::CREATED, Some(&who), page)
     };
     let labelled = || body(&json!({ "label": form.field("label") }));
@@ -226,13 +297,18 @@ async fn change_account(
         ["agents", id, "keys"] => {
             let caller = who.standing_in_for(path_id(id)?);
             let issued =
-                keys::create_key(app.clone(), caller, AgentInPath(path_id(id)?), labelled()?).await?;
+                keys::create_key(app.clone(), caller, AgentInPath(path_id(id)?), labelled()?)
+                    .await?;
             who.audit_change(&creation("create agent key", Some(id), &issued.data()));
             return Ok(show_secret(&issued.data()["api_key"]));
         }
         ["agents", id, "keys", key, "revoke"] => {
-            keys::revoke_key(app, who.standing_in_for(path_id(id)?), Pair(path_id(id)?, path_id(key)?))
-                .await?;
+            keys::revoke_key(
+                app,
+                who.standing_in_for(path_id(id)?),
+                Pair(path_id(id)?, path_id(key)?),
+            )
+            .await?;
             who.audit("revoke agent key", &key);
         }
         ["agents", id, "end-users", "delete"] => {
@@ -240,7 +316,11 @@ async fn change_account(
             caller.principal.agent = Some(own_agent(&app, &caller, path_id(id)?).await?.id);
             let name = form.field("name").unwrap_or_default().to_owned();
             // A mistyped name must not look like an erasure.
-            if erasure::remove_external_client(app, caller, Id(name)).await?.data()["found"] == false {
+            if erasure::remove_external_client(app, caller, Id(name))
+                .await?
+                .data()["found"]
+                == false
+            {
                 return Err(Refusal::saying(
                     ErrorCode::NotFound,
                     "This agent has no data for that end user. Check the spelling of the name.",
@@ -256,8 +336,9 @@ async fn change_account(
         }
         ["payment-channels", id, "resolve"] => {
             let operator = as_operator()?;
-            let balances =
-                body(&json!({ "balance_a": form.field("balance_a"), "balance_b": form.field("balance_b") }))?;
+            let balances = body(
+                &json!({ "balance_a": form.field("balance_a"), "balance_b": form.field("balance_b") }),
+            )?;
             payments::resolve(app, operator, Id(path_id(id)?), Key(None), balances).await?;
             who.audit("resolve dispute", &id);
         }
@@ -268,15 +349,30 @@ async fn change_account(
         }
         ["users", id, "tokens"] => {
             let issued =
-                admin::create_token(app.clone(), as_operator()?, Id(path_id(id)?), labelled()?).await?;
+                admin::create_token(app.clone(), as_operator()?, Id(path_id(id)?), labelled()?)
+                    .await?;
             who.audit_change(&creation("create token", Some(id), &issued.data()));
             return Ok(show_secret(&issued.data()["token"]));
         }
-        ["users", id, "tokens", token, verb @ ("revoke" | "revoke-derived")] => {
-            let (ids, options) =
-                (Pair(path_id(id)?, path_id(token)?), body(&json!({ "derived": verb == "revoke-derived" }))?);
-            admin::revoke_token(app, as_operator()?, ids, extract::Params(Default::default()), options)
-                .await?;
+        [
+            "users",
+            id,
+            "tokens",
+            token,
+            verb @ ("revoke" | "revoke-derived"),
+        ] => {
+            let (ids, options) = (
+                Pair(path_id(id)?, path_id(token)?),
+                body(&json!({ "derived": verb == "revoke-derived" }))?,
+            );
+            admin::revoke_token(
+                app,
+                as_operator()?,
+                ids,
+                extract::Params(Default::default()),
+                options,
+            )
+            .await?;
             who.audit("revoke token", &token);
         }
         ["users", id, status @ ("active" | "suspended")] => {
@@ -290,12 +386,22 @@ async fn change_account(
 }
 
 fn creation(action: &'static str, owner: Option<&str>, made: &Value) -> Change {
-    Change { action, id: owner.map(str::to_owned), created: created_id(made), ..Change::default() }
+    Change {
+        action,
+        id: owner.map(str::to_owned),
+        created: created_id(made),
+        ..Change::default()
+    }
 }
 
 fn new_status(action: &'static str, id: &str, status: Option<&str>) -> Change {
     let details = Some(json!({ "status": status }).to_string());
-    Change { action, id: Some(id.to_owned()), details, ..Change::default() }
+    Change {
+        action,
+        id: Some(id.to_owned()),
+        details,
+        ..Change::default()
+    }
 }
 
 /// Reads fields as the endpoint reads its body, with the same errors.

@@ -18,7 +18,12 @@ pub fn describe(InputSchema { capability, schema }: &InputSchema) -> Value {
             "description": field.get("description").or(described.get("description")),
         })
     };
-    let fields: Vec<Value> = input["properties"].as_object().into_iter().flatten().map(field).collect();
+    let fields: Vec<Value> = input["properties"]
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(field)
+        .collect();
     json!({
         "capability": capability, "description": input["description"], "fields": fields,
         "example": example(&root, &root, DEPTH_MAX, &mut { VALUES_MAX }).to_string(), "schema": format!("{root:#}"),
@@ -27,31 +32,54 @@ pub fn describe(InputSchema { capability, schema }: &InputSchema) -> Value {
 
 /// What a reference stands for, or the first of several alternatives that is not `null`.
 fn resolved<'a>(schema: &'a Value, root: &'a Value) -> &'a Value {
-    let alternatives =
-        ["anyOf", "oneOf", "allOf"].into_iter().filter_map(|name| schema[name].as_array()).flatten();
-    let chosen = alternatives.into_iter().find(|alternative| alternative["type"] != "null").unwrap_or(schema);
-    let path = chosen["$ref"].as_str().and_then(|reference| reference.strip_prefix('#'));
+    let alternatives = ["anyOf", "oneOf", "allOf"]
+        .into_iter()
+        .filter_map(|name| schema[name].as_array())
+        .flatten();
+    let chosen = alternatives
+        .into_iter()
+        .find(|alternative| alternative["type"] != "null")
+        .unwrap_or(schema);
+    let path = chosen["$ref"]
+        .as_str()
+        .and_then(|reference| reference.strip_prefix('#'));
     path.and_then(|path| root.pointer(path)).unwrap_or(chosen)
 }
 
 fn required(schema: &Value) -> impl Iterator<Item = &str> {
-    schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str)
+    schema["required"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
 }
 
 fn type_name(schema: &Value) -> &str {
-    schema["type"].as_str().or(schema["type"][0].as_str()).unwrap_or("any")
+    schema["type"]
+        .as_str()
+        .or(schema["type"][0].as_str())
+        .unwrap_or("any")
 }
 
 fn type_of(schema: &Value) -> String {
     match schema["enum"].as_array() {
-        Some(values) => values.iter().map(Value::to_string).collect::<Vec<_>>().join(", "),
+        Some(values) => values
+            .iter()
+            .map(Value::to_string)
+            .collect::<Vec<_>>()
+            .join(", "),
         None => type_name(schema).to_owned(),
     }
 }
 
 fn example(given: &Value, root: &Value, depth: usize, values_left: &mut usize) -> Value {
     let schema = resolved(given, root);
-    let named = [given["examples"].get(0), given.get("default"), schema.get("const"), schema["enum"].get(0)];
+    let named = [
+        given["examples"].get(0),
+        given.get("default"),
+        schema.get("const"),
+        schema["enum"].get(0),
+    ];
     if let Some(value) = named.into_iter().flatten().next() {
         return value.clone();
     }
@@ -84,7 +112,10 @@ mod tests {
     use super::*;
 
     fn described(schema: &Value) -> Value {
-        describe(&InputSchema { capability: "refund".into(), schema: Json::of(schema) })
+        describe(&InputSchema {
+            capability: "refund".into(),
+            schema: Json::of(schema),
+        })
     }
 
     #[test]
@@ -103,7 +134,10 @@ mod tests {
             json!({ "name": "note", "type": "string", "is_required": false, "description": null })
         );
         assert_eq!(
-            [&shown["fields"][2]["type"], &shown["fields"][2]["description"]],
+            [
+                &shown["fields"][2]["type"],
+                &shown["fields"][2]["description"]
+            ],
             [r#""late", "broken""#, "Why."]
         );
     }
@@ -111,8 +145,12 @@ mod tests {
     #[test]
     fn a_schema_that_refers_to_itself_has_a_short_example() {
         let names: Vec<String> = (0..100).map(|number| number.to_string()).collect();
-        let fields: Map<_, _> = names.iter().map(|name| (name.clone(), json!({ "$ref": "#" }))).collect();
-        let shown = described(&json!({ "type": "object", "properties": fields, "required": names }));
+        let fields: Map<_, _> = names
+            .iter()
+            .map(|name| (name.clone(), json!({ "$ref": "#" })))
+            .collect();
+        let shown =
+            described(&json!({ "type": "object", "properties": fields, "required": names }));
         assert!(shown["example"].as_str().unwrap().len() < 4_000);
     }
 }

@@ -59,34 +59,51 @@ pub async fn connect<B>(
     let who = session.authenticate(&app, from, Scope::Read).await?;
     let params = Params::parse(request.uri().query().unwrap_or_default()).ok();
     let page = params.and_then(|params| params.text("page")?.parse().ok());
-    let page = page.filter(|_| not_an_upgrade(&request).is_none()).ok_or(ErrorCode::MalformedRequest)?;
+    let page = page
+        .filter(|_| not_an_upgrade(&request).is_none())
+        .ok_or(ErrorCode::MalformedRequest)?;
     if app.core.is_draining() {
         return Err(ErrorCode::Draining.into());
     }
     let principal = session.limit(who.caller().principal.clone());
     // Counted under an id of their own, apart from the token's other sockets.
-    let pages_of_token = CredentialId::from_bytes(principal.credential.as_bytes().map(|byte| !byte));
-    let place = app.core.connections.place(pages_of_token, PAGES_MAX).ok_or(ErrorCode::LimitReached)?;
-    Ok(open_for(&app.clone(), &mut request, peer, async move |sink| {
-        let live = Arc::new(LivePage {
-            sink,
-            life: Arc::new(PeerLiveness::new(app.core.environment.monotonic_ms())),
-            closed: CancellationToken::new(),
-            _place: place,
-            app,
-            who,
-            page,
-        });
-        let weak: Weak<LivePage> = Arc::downgrade(&live);
-        let (registered, running) = (live.app.core.connections.register(&principal, weak), live.clone());
-        span::spawn(async move {
-            let _registered = registered;
-            if let Err(refusal) = contained(Box::pin(running.keep_current())).await.flatten() {
-                running.sink.close(CloseCode::Disconnected, refusal.code.rest_code());
-            }
-        });
-        live
-    }))
+    let pages_of_token =
+        CredentialId::from_bytes(principal.credential.as_bytes().map(|byte| !byte));
+    let place = app
+        .core
+        .connections
+        .place(pages_of_token, PAGES_MAX)
+        .ok_or(ErrorCode::LimitReached)?;
+    Ok(open_for(
+        &app.clone(),
+        &mut request,
+        peer,
+        async move |sink| {
+            let live = Arc::new(LivePage {
+                sink,
+                life: Arc::new(PeerLiveness::new(app.core.environment.monotonic_ms())),
+                closed: CancellationToken::new(),
+                _place: place,
+                app,
+                who,
+                page,
+            });
+            let weak: Weak<LivePage> = Arc::downgrade(&live);
+            let (registered, running) = (
+                live.app.core.connections.register(&principal, weak),
+                live.clone(),
+            );
+            span::spawn(async move {
+                let _registered = registered;
+                if let Err(refusal) = contained(Box::pin(running.keep_current())).await.flatten() {
+                    running
+                        .sink
+                        .close(CloseCode::Disconnected, refusal.code.rest_code());
+                }
+            });
+            live
+        },
+    ))
 }
 
 impl LivePage {
@@ -95,17 +112,23 @@ impl LivePage {
         let (clock, mut shown, mut pause) = (&self.app.core.environment, String::new(), PAUSE_MIN);
         while !self.closed.is_cancelled() {
             let started_us = clock.monotonic_us();
-            let page = pages::load(&self.app, &self.who, &self.page).await.map_err(|refused| refused.0)?;
+            let page = pages::load(&self.app, &self.who, &self.page)
+                .await
+                .map_err(|refused| refused.0)?;
             let html = templates::render("live.html", Some(&self.who), page)?;
             if html != shown {
-                self.sink.write(Class::Snapshot, &[encoder::text(html.as_bytes())]);
+                self.sink
+                    .write(Class::Snapshot, &[encoder::text(html.as_bytes())]);
                 shown = html;
             }
             // The pause grows only gradually, because a slow rendering may merely have waited for a node that has just
             // died.
-            let wanted = Duration::from_micros((clock.monotonic_us() - started_us) * PAUSE_PER_COST);
+            let wanted =
+                Duration::from_micros((clock.monotonic_us() - started_us) * PAUSE_PER_COST);
             pause = wanted.min(pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
-            self.closed.run_until_cancelled(tokio::time::sleep(pause)).await;
+            self.closed
+                .run_until_cancelled(tokio::time::sleep(pause))
+                .await;
             self.sink.drained().await;
         }
         Ok(())
@@ -114,7 +137,10 @@ impl LivePage {
 
 impl Connection for LivePage {
     fn describe(&self) -> Description {
-        Description { queued_bytes: self.sink.queued_bytes(), ..Description::of("console") }
+        Description {
+            queued_bytes: self.sink.queued_bytes(),
+            ..Description::of("console")
+        }
     }
 
     fn end(&self, code: CloseCode, reason: &str) {
@@ -122,7 +148,11 @@ impl Connection for LivePage {
     }
 
     fn end_if_idle(&self, now_ms: u64) {
-        if self.life.is_idle(&self.sink, now_ms, self.app.config.limits.socket_idle_timeout_ms) {
+        if self.life.is_idle(
+            &self.sink,
+            now_ms,
+            self.app.config.limits.socket_idle_timeout_ms,
+        ) {
             self.sink.close(CloseCode::ProtocolError, "idle timeout");
         }
     }
@@ -142,7 +172,10 @@ impl SocketHandler for LivePage {
     }
 
     fn decoder_limits(&self) -> DecoderLimits {
-        DecoderLimits { message_bytes_max: 1_024, fragments_max: 1 }
+        DecoderLimits {
+            message_bytes_max: 1_024,
+            fragments_max: 1,
+        }
     }
 
     fn heard(&self) {

@@ -52,29 +52,64 @@ const STYLE: &str = include_str!("assets/console.css");
 
 pub fn routes(routes: Routes) -> Routes {
     let asset = |kind: &'static str, text: &'static str| {
-        get(async move || ([(header::CONTENT_TYPE, kind), (header::CACHE_CONTROL, "no-cache")], text))
+        get(async move || {
+            (
+                [
+                    (header::CONTENT_TYPE, kind),
+                    (header::CACHE_CONTROL, "no-cache"),
+                ],
+                text,
+            )
+        })
     };
     let pages = [
-        ("/console/console.js", asset("text/javascript; charset=utf-8", SCRIPT)),
-        ("/console/try.js", asset("text/javascript; charset=utf-8", TRY_SCRIPT)),
-        ("/console/tail.js", asset("text/javascript; charset=utf-8", TAIL_SCRIPT)),
-        ("/console/console.css", asset("text/css; charset=utf-8", STYLE)),
+        (
+            "/console/console.js",
+            asset("text/javascript; charset=utf-8", SCRIPT),
+        ),
+        (
+            "/console/try.js",
+            asset("text/javascript; charset=utf-8", TRY_SCRIPT),
+        ),
+        (
+            "/console/tail.js",
+            asset("text/javascript; charset=utf-8", TAIL_SCRIPT),
+        ),
+        (
+            "/console/console.css",
+            asset("text/css; charset=utf-8", STYLE),
+        ),
         ("/console/tasks/{id}/stream", get(boxed(stream))),
         ("/console", get(boxed(page))),
-        ("/console/{*page}", get(boxed(page)).post(boxed(forms::submit))),
+        (
+            "/console/{*page}",
+            get(boxed(page)).post(boxed(forms::submit)),
+        ),
     ];
-    let needs = Needs { duration: Duration::Short, ..Needs::PLAIN };
-    let routes = routes.area("console", Needs::SOCKET).raw(live::PATH, async |app, request, peer| {
-        live::connect(app, request, peer).await.unwrap_or_else(|refusal| handshake::refused(&refusal))
-    });
+    let needs = Needs {
+        duration: Duration::Short,
+        ..Needs::PLAIN
+    };
+    let routes =
+        routes
+            .area("console", Needs::SOCKET)
+            .raw(live::PATH, async |app, request, peer| {
+                live::connect(app, request, peer)
+                    .await
+                    .unwrap_or_else(|refusal| handshake::refused(&refusal))
+            });
     // Metrics name each page by its path.
     let routes = routes.area("/", Needs::PLAIN).route("/", any(boxed(root)));
-    pages.into_iter().fold(routes, |routes, (path, page)| routes.area(path, needs).route(path, page))
+    pages.into_iter().fold(routes, |routes, (path, page)| {
+        routes.area(path, needs).route(path, page)
+    })
 }
 
 /// Leads browsers to the console. Programs get a 404, as for any other unknown path.
 async fn root(head: Parts) -> Response {
-    if header(&head.headers, &header::ACCEPT).is_some_and(|accepted| accepted.starts_with("text/html")) {
+    if header(&head.headers, &header::ACCEPT)
+        .is_some_and(|accepted| accepted.starts_with("text/html"))
+    {
         return Redirect::to("/console").into_response();
     }
     let message = "the console is at /console, and the API is described at /api/v1/openapi.json";
@@ -87,9 +122,16 @@ async fn page(app: State, origin: Origin, head: Parts) -> Response {
     {
         return ([(header::SET_COOKIE, cookie)], Redirect::to("/console")).into_response();
     }
-    let address = head.uri.path_and_query().map_or("/console", |address| address.as_str());
+    let address = head
+        .uri
+        .path_and_query()
+        .map_or("/console", |address| address.as_str());
     let Some(session) = Session::of(&app, &head.headers) else {
-        let status = if address == "/console" { StatusCode::OK } else { StatusCode::UNAUTHORIZED };
+        let status = if address == "/console" {
+            StatusCode::OK
+        } else {
+            StatusCode::UNAUTHORIZED
+        };
         return respond(
             &app,
             status,
@@ -97,7 +139,10 @@ async fn page(app: State, origin: Origin, head: Parts) -> Response {
             json!({ "view": "sign-in", "title": "Sign in", "back": address }),
         );
     };
-    let who = match session.authenticate(&app, origin.address, Scope::Read).await {
+    let who = match session
+        .authenticate(&app, origin.address, Scope::Read)
+        .await
+    {
         Ok(who) => who,
         Err(refusal) => return refused(&app, None, &refusal, address),
     };
@@ -122,7 +167,9 @@ async fn stream(
     Params(params): Params<ReadParams>,
 ) -> Result<Response, Refused> {
     let session = Session::of(&app, &head.headers).ok_or(ErrorCode::Unauthenticated)?;
-    let who = session.authenticate(&app, origin.address, Scope::Read).await?;
+    let who = session
+        .authenticate(&app, origin.address, Scope::Read)
+        .await?;
     let caller = who.standing_in_for(app.core.tasks.queries.get(id).await?.client);
     let (task, roles) = tasks::visible(&app, &caller, id).await?;
     let mut principal = session.limit(caller.principal);
@@ -137,10 +184,13 @@ async fn stream(
 
 /// Says what went wrong, above the sign-in form if nobody is signed in.
 fn refused(app: &App, who: Option<&Administrator>, refusal: &Refusal, back: &str) -> Response {
-    let status =
-        StatusCode::from_u16(refusal.code.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let (view, title) =
-        if who.is_some() { ("problem", "The request failed") } else { ("sign-in", "Sign in") };
+    let status = StatusCode::from_u16(refusal.code.http_status())
+        .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let (view, title) = if who.is_some() {
+        ("problem", "The request failed")
+    } else {
+        ("sign-in", "Sign in")
+    };
     let message = match refusal.code {
         ErrorCode::Unauthenticated => {
             "The token is unknown, revoked or expired, or the session has ended. Sign in with a valid token."
@@ -148,10 +198,20 @@ fn refused(app: &App, who: Option<&Administrator>, refusal: &Refusal, back: &str
         code => refusal.message.as_deref().unwrap_or(code.meaning()),
     };
     let problem = json!({ "code": refusal.code.rest_code(), "message": message });
-    respond(app, status, who, json!({ "view": view, "title": title, "problem": problem, "back": back }))
+    respond(
+        app,
+        status,
+        who,
+        json!({ "view": view, "title": title, "problem": problem, "back": back }),
+    )
 }
 
-fn respond(app: &App, status: StatusCode, who: Option<&Administrator>, mut page: Value) -> Response {
+fn respond(
+    app: &App,
+    status: StatusCode,
+    who: Option<&Administrator>,
+    mut page: Value,
+) -> Response {
     // Scripts need a nonce and not `'self'`, because hosted agents can serve scripts from this origin.
     let nonce = hex(&app.core.environment.random::<12>());
     let policy = format!(
@@ -159,16 +219,24 @@ fn respond(app: &App, status: StatusCode, who: Option<&Administrator>, mut page:
          form-action 'self'; frame-ancestors 'none'; base-uri 'none'"
     );
     page["nonce"] = nonce.into();
-    let (Ok(html), Ok(policy)) = (templates::render("layout.html", who, page), HeaderValue::try_from(policy))
-    else {
+    let (Ok(html), Ok(policy)) = (
+        templates::render("layout.html", who, page),
+        HeaderValue::try_from(policy),
+    ) else {
         return Refused::from(ErrorCode::Internal).into_response();
     };
     let headers = [
         (header::CONTENT_SECURITY_POLICY, policy),
         (header::CACHE_CONTROL, HeaderValue::from_static("no-store")),
-        (header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
+        (
+            header::X_CONTENT_TYPE_OPTIONS,
+            HeaderValue::from_static("nosniff"),
+        ),
         // With `no-referrer`, browsers would send forms with `Origin: null`.
-        (header::REFERRER_POLICY, HeaderValue::from_static("same-origin")),
+        (
+            header::REFERRER_POLICY,
+            HeaderValue::from_static("same-origin"),
+        ),
     ];
     let mut response = (status, headers, Html(html)).into_response();
     response.extensions_mut().insert(OwnForm);

@@ -37,7 +37,12 @@ type Loaded = Result<Value, Refused>;
 
 pub async fn load(app: &App, who: &Administrator, uri: &Uri) -> Loaded {
     let (pages, query) = (Pages { app, who }, read_query::<ListQuery>(uri)?);
-    let path: Vec<&str> = uri.path().split('/').filter(|part| !part.is_empty()).skip(1).collect();
+    let path: Vec<&str> = uri
+        .path()
+        .split('/')
+        .filter(|part| !part.is_empty())
+        .skip(1)
+        .collect();
     let mut page = match path[..] {
         [] | ["sign-in"] => Box::pin(pages.overview()).await?,
         ["search"] => pages.search(&query).await?,
@@ -49,7 +54,9 @@ pub async fn load(app: &App, who: &Administrator, uri: &Uri) -> Loaded {
         ["agents", id] => Box::pin(pages.agent(path_id(id)?)).await?,
         ["tasks"] => Box::pin(pages.tasks(query, uri)).await?,
         ["tasks", id] => Box::pin(task::page(app, who, path_id(id)?)).await?,
-        ["tasks", id, "steps"] => Box::pin(steps::list(app, who, path_id(id)?, query.cursor)).await?,
+        ["tasks", id, "steps"] => {
+            Box::pin(steps::list(app, who, path_id(id)?, query.cursor)).await?
+        }
         ["tasks", id, "steps", number] => {
             Box::pin(steps::page(app, who, path_id(id)?, path_id(number)?)).await?
         }
@@ -57,7 +64,11 @@ pub async fn load(app: &App, who: &Administrator, uri: &Uri) -> Loaded {
         ["playground"] => chat::playground(app, who, query.capability.as_deref()).await?,
         ["messages", id] => pages.message(path_id(id)?).await?,
         ["apps", id] => pages.app(path_id(id)?).await?,
-        ["instances", "show"] => pages.instance(query.q.as_deref().unwrap_or_default()).await?,
+        ["instances", "show"] => {
+            pages
+                .instance(query.q.as_deref().unwrap_or_default())
+                .await?
+        }
         [name] => {
             let listing = admin::LISTINGS
                 .into_iter()
@@ -71,7 +82,12 @@ pub async fn load(app: &App, who: &Administrator, uri: &Uri) -> Loaded {
         }
         _ => return Err(ErrorCode::NotFound.into()),
     };
-    if page["sections"].as_array().into_iter().flatten().any(|section| section["list"]["name"] == "queues") {
+    if page["sections"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .any(|section| section["list"]["name"] == "queues")
+    {
         page["pauses"] = Box::pin(rules::pauses(app, who)).await?;
     }
     page["area"] = path.first().copied().unwrap_or_default().into();
@@ -89,7 +105,10 @@ fn section(listing: &Listing, query: &ListQuery, rows: &Page<Json>) -> Value {
 }
 
 fn searching(id: impl ToString) -> ListQuery {
-    ListQuery { q: Some(id.to_string()), ..ListQuery::default() }
+    ListQuery {
+        q: Some(id.to_string()),
+        ..ListQuery::default()
+    }
 }
 
 struct Pages<'a> {
@@ -100,17 +119,27 @@ struct Pages<'a> {
 impl Pages<'_> {
     async fn excerpt(&self, listing: &Listing, query: ListQuery) -> Loaded {
         let limit = Some(EXCERPT_ROWS.min(self.app.config.limits.page_items_max));
-        let rows = ListQuery { limit, ..query.clone() }.run(self.app, self.who, listing).await?;
+        let rows = ListQuery {
+            limit,
+            ..query.clone()
+        }
+        .run(self.app, self.who, listing)
+        .await?;
         Ok(section(listing, &query, &rows))
     }
 
     async fn row(&self, listing: &Listing, query: ListQuery) -> Result<Json, Refused> {
-        Ok(query.run(self.app, self.who, listing).await?.items.pop().ok_or(ErrorCode::NotFound)?)
+        Ok(query
+            .run(self.app, self.who, listing)
+            .await?
+            .items
+            .pop()
+            .ok_or(ErrorCode::NotFound)?)
     }
 
     async fn tasks(&self, mut query: ListQuery, uri: &Uri) -> Loaded {
-        let params =
-            Params::parse(uri.query().unwrap_or_default()).map_err(|_| ErrorCode::MalformedRequest)?;
+        let params = Params::parse(uri.query().unwrap_or_default())
+            .map_err(|_| ErrorCode::MalformedRequest)?;
         let form = Form(params);
         if let Some(id) = form.field("parent") {
             query.parent = Some(path_id(id)?);
@@ -118,11 +147,17 @@ impl Pages<'_> {
         query.children = form.field("children").map(str::to_owned);
         query.prefers_top_level = query.children.as_deref() != Some("show");
         let rows = query.run(self.app, self.who, &admin::TASKS).await?;
-        Ok(json!({ "view": "list", "title": "Tasks", "sections": [section(&admin::TASKS, &query, &rows)] }))
+        Ok(
+            json!({ "view": "list", "title": "Tasks", "sections": [section(&admin::TASKS, &query, &rows)] }),
+        )
     }
 
     /// Adds the capabilities that have workers and no open task, if the list is whole.
-    async fn add_idle_queues(&self, query: &ListQuery, rows: &mut Page<Json>) -> Result<(), Refused> {
+    async fn add_idle_queues(
+        &self,
+        query: &ListQuery,
+        rows: &mut Page<Json>,
+    ) -> Result<(), Refused> {
         if rows.next.is_some()
             || query.cursor.is_some()
             || query.agent_id.as_ref().is_some_and(|id| !id.is_empty())
@@ -133,9 +168,20 @@ impl Pages<'_> {
         for row in &rows.items {
             pools.remove(&normalized(&Object::of(Some(row)).text("capability")));
         }
-        pools.retain(|name, _| query.q.as_ref().is_none_or(|text| name.contains(&normalized(text))));
+        pools.retain(|name, _| {
+            query
+                .q
+                .as_ref()
+                .is_none_or(|text| name.contains(&normalized(text)))
+        });
         rows.items.extend(pools.into_values().map(
-            |PoolRow { capability, workers, free_slots, names, .. }| {
+            |PoolRow {
+                 capability,
+                 workers,
+                 free_slots,
+                 names,
+                 ..
+             }| {
                 Json::of(&QueueRow {
                     capability,
                     workers,
@@ -150,17 +196,34 @@ impl Pages<'_> {
 
     /// The queues with waiting tasks: those without workers first, and then by their oldest wait.
     async fn waiting_queues(&self) -> Loaded {
-        let all = PageRequest { limit: QUEUES_MAX, after: None };
-        let rows = self.app.admin.stored(StoredList::Queues, Filter::all(self.who.user()), all).await?.items;
-        let queues =
-            rows.iter().filter_map(|row| if let StoredRow::Queue(queue) = row { Some(queue) } else { None });
+        let all = PageRequest {
+            limit: QUEUES_MAX,
+            after: None,
+        };
+        let rows = self
+            .app
+            .admin
+            .stored(StoredList::Queues, Filter::all(self.who.user()), all)
+            .await?
+            .items;
+        let queues = rows.iter().filter_map(|row| {
+            if let StoredRow::Queue(queue) = row {
+                Some(queue)
+            } else {
+                None
+            }
+        });
         let mut waiting: Vec<_> = queues.filter(|queue| queue.waiting > 0).collect();
         waiting.sort_by_key(|queue| (queue.workers > 0, queue.oldest_at));
         let items = waiting.iter().take(EXCERPT_ROWS).map(Json::of).collect();
         let mut section = section(
             &admin::QUEUES,
             &ListQuery::default(),
-            &Page { items, total: waiting.len() as u64, next: None },
+            &Page {
+                items,
+                total: waiting.len() as u64,
+                next: None,
+            },
         );
         section["title"] = "Queues with waiting tasks".into();
         Ok(section)
@@ -169,12 +232,20 @@ impl Pages<'_> {
     async fn overview(&self) -> Loaded {
         let counts = self.app.admin.overview(self.who.user()).await?;
         let alerts = self.excerpt(&admin::ALERTS, ListQuery::default()).await?;
-        let top_level = ListQuery { prefers_top_level: true, ..ListQuery::default() };
+        let top_level = ListQuery {
+            prefers_top_level: true,
+            ..ListQuery::default()
+        };
         let mut tasks = self.excerpt(&admin::TASKS, top_level).await?;
         tasks["title"] = "Latest top-level tasks".into();
-        let queues =
-            if counts.backlog.tasks_waiting > 0 { self.waiting_queues().await? } else { Value::Null };
-        let troubles = [queues, alerts].into_iter().filter(|section| !section["rows"][0].is_null());
+        let queues = if counts.backlog.tasks_waiting > 0 {
+            self.waiting_queues().await?
+        } else {
+            Value::Null
+        };
+        let troubles = [queues, alerts]
+            .into_iter()
+            .filter(|section| !section["rows"][0].is_null());
         let sections: Vec<Value> = troubles.chain([tasks]).collect();
         let charts = charts(&self.app.admin.last_hour(self.who.user()).await?);
         let is_exposed = self.who.user().is_none() && self.app.config.is_open_to_strangers();
@@ -188,7 +259,11 @@ impl Pages<'_> {
         if self.who.user().is_some() {
             return Err(ErrorCode::Forbidden.into());
         }
-        let request = PageParams { limit: query.limit, cursor: query.cursor.clone() }.request(self.app)?;
+        let request = PageParams {
+            limit: query.limit,
+            cursor: query.cursor.clone(),
+        }
+        .request(self.app)?;
         let page = self.app.core.accounts.users(request).await?;
         Ok(
             json!({ "view": "users", "title": "Users", "users": page.items, "next": page.next.map(write_cursor), "sections": [] }),
@@ -198,14 +273,23 @@ impl Pages<'_> {
     async fn search(&self, query: &ListQuery) -> Loaded {
         let text = query.q.as_deref().unwrap_or_default();
         let found = find(self.app, self.who, text).await?;
-        let sections: Vec<Value> =
-            found.iter().map(|(listing, rows)| section(listing, &searching(text), rows)).collect();
+        let sections: Vec<Value> = found
+            .iter()
+            .map(|(listing, rows)| section(listing, &searching(text), rows))
+            .collect();
         Ok(json!({ "view": "search", "title": "Search", "searched": text, "sections": sections }))
     }
 
     async fn nodes(&self) -> Loaded {
-        let all = ListQuery { limit: Some(self.app.config.limits.page_items_max), ..ListQuery::default() };
-        let mut nodes = section(&admin::NODES, &all, &all.run(self.app, self.who, &admin::NODES).await?);
+        let all = ListQuery {
+            limit: Some(self.app.config.limits.page_items_max),
+            ..ListQuery::default()
+        };
+        let mut nodes = section(
+            &admin::NODES,
+            &all,
+            &all.run(self.app, self.who, &admin::NODES).await?,
+        );
         nodes["title"] = "Load and ownership".into();
         Ok(
             json!({ "view": "nodes", "title": "Nodes", "cluster": cluster_status(self.app), "sections": [nodes] }),
@@ -213,11 +297,19 @@ impl Pages<'_> {
     }
 
     async fn agent(&self, id: AgentId) -> Loaded {
-        let of_agent = ListQuery { agent_id: Some(id.to_string()), ..ListQuery::default() };
+        let of_agent = ListQuery {
+            agent_id: Some(id.to_string()),
+            ..ListQuery::default()
+        };
         let agent = self.row(&admin::AGENTS, of_agent.clone()).await?;
         let mut sections = Vec::new();
-        for listing in [&admin::CONNECTIONS, &admin::TASKS, &admin::MESSAGES, &admin::BALANCES, &admin::KEYS]
-        {
+        for listing in [
+            &admin::CONNECTIONS,
+            &admin::TASKS,
+            &admin::MESSAGES,
+            &admin::BALANCES,
+            &admin::KEYS,
+        ] {
             sections.push(self.excerpt(listing, of_agent.clone()).await?);
         }
         Ok(json!({ "view": "agent", "title": "Agent", "agent": agent, "sections": sections }))
@@ -239,7 +331,8 @@ impl Pages<'_> {
     async fn instance(&self, key: &str) -> Loaded {
         let (class, name) = key.split_once('/').ok_or(ErrorCode::NotFound)?;
         let key = key_of(&Pair(class.into(), name.into()))?;
-        let InstanceView { row, state, timers } = self.app.admin.instance(&key, self.who.user()).await?;
+        let InstanceView { row, state, timers } =
+            self.app.admin.instance(&key, self.who.user()).await?;
         let timers = (!timers.is_empty()).then(|| document(&Json::of(&timers)));
         Ok(json!({
             "view": "instance", "title": "Instance", "instance": row, "sections": [],
@@ -253,6 +346,8 @@ impl Pages<'_> {
         for listing in [&admin::APP_KEYS, &admin::CHANNELS, &admin::CONNECTIONS] {
             sections.push(self.excerpt(listing, searching(id)).await?);
         }
-        Ok(json!({ "view": "app", "title": "App", "app": { "id": id, "name": name }, "sections": sections }))
+        Ok(
+            json!({ "view": "app", "title": "App", "app": { "id": id, "name": name }, "sections": sections }),
+        )
     }
 }

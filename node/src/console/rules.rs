@@ -22,27 +22,52 @@ const PAUSES_MAX: usize = 200;
 
 /// By capability, the fields of the form that ends its pause.
 pub async fn pauses(app: &App, who: &Administrator) -> Result<Value, Refused> {
-    let filter = Filter { text: Some(PAUSE.into()), ..Filter::all(who.user()) };
-    let rows =
-        app.admin.stored(StoredList::Rules, filter, PageRequest { limit: PAUSES_MAX, after: None }).await?;
+    let filter = Filter {
+        text: Some(PAUSE.into()),
+        ..Filter::all(who.user())
+    };
+    let rows = app
+        .admin
+        .stored(
+            StoredList::Rules,
+            filter,
+            PageRequest {
+                limit: PAUSES_MAX,
+                after: None,
+            },
+        )
+        .await?;
     let pauses = rows.items.iter().filter_map(|row| {
-        let StoredRow::Rule(view) = row else { return None };
-        let capability = view.name.strip_prefix(PAUSE).filter(|_| view.rule.running == Some(0))?;
-        Some((capability.to_owned(), json!({ "name": view.name, "owner": view.owner_id })))
+        let StoredRow::Rule(view) = row else {
+            return None;
+        };
+        let capability = view
+            .name
+            .strip_prefix(PAUSE)
+            .filter(|_| view.rule.running == Some(0))?;
+        Some((
+            capability.to_owned(),
+            json!({ "name": view.name, "owner": view.owner_id }),
+        ))
     });
     Ok(pauses.collect::<Map<_, _>>().into())
 }
 
-pub async fn change(app: &App, who: &Administrator, verb: &str, form: &Form) -> Result<(), Refused> {
+pub async fn change(
+    app: &App,
+    who: &Administrator,
+    verb: &str,
+    form: &Form,
+) -> Result<(), Refused> {
     let owner = match form.field("owner").filter(|_| who.user().is_none()) {
         Some(id) => app.core.accounts.user(path_id(id)?).await?.id,
         None => owner_for(app, who.caller()).await?,
     };
     match verb {
         "pause" => {
-            let capability = form
-                .field(CAPABILITY)
-                .ok_or_else(|| Refusal::invalid("Enter the capability whose queue you want to pause."))?;
+            let capability = form.field(CAPABILITY).ok_or_else(|| {
+                Refusal::invalid("Enter the capability whose queue you want to pause.")
+            })?;
             let capability = normalized(capability);
             let name = format!("{PAUSE}{capability}");
             let rule = Rule::pause(Some(Tags::from_iter([(CAPABILITY.into(), capability)])));

@@ -31,23 +31,39 @@ pub struct Session {
 
 impl Session {
     pub fn new(app: &App, token: Secret) -> Self {
-        Self { token, expires_at: app.core.environment.now().plus_ms(LIFETIME_S * 1_000) }
+        Self {
+            token,
+            expires_at: app.core.environment.now().plus_ms(LIFETIME_S * 1_000),
+        }
     }
 
     pub fn of(app: &App, headers: &HeaderMap) -> Option<Self> {
         // Cookies are read as bytes, because another application's cookie on this host need not be ASCII.
-        let cookies =
-            headers.get_all(COOKIE).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
-        let mut values = cookies
-            .filter_map(|cookie| cookie.trim_ascii().strip_prefix(NAME.as_bytes())?.strip_prefix(b"="));
+        let cookies = headers
+            .get_all(COOKIE)
+            .iter()
+            .flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+        let mut values = cookies.filter_map(|cookie| {
+            cookie
+                .trim_ascii()
+                .strip_prefix(NAME.as_bytes())?
+                .strip_prefix(b"=")
+        });
         Self::unseal(app, values.next()?)
     }
 
     /// The session in a link of `muster dev`.
     pub fn of_link(app: &App, request: &Parts) -> Option<Self> {
         // Another site must not sign its visitors in as somebody else.
-        let is_followed = request.headers.get("sec-fetch-site").is_some_and(|site| site != "none");
-        let sealed = request.uri.query()?.strip_prefix(LINK_QUERY).filter(|_| !is_followed)?;
+        let is_followed = request
+            .headers
+            .get("sec-fetch-site")
+            .is_some_and(|site| site != "none");
+        let sealed = request
+            .uri
+            .query()?
+            .strip_prefix(LINK_QUERY)
+            .filter(|_| !is_followed)?;
         Self::unseal(app, sealed.as_bytes())
     }
 
@@ -58,8 +74,9 @@ impl Session {
     fn unseal(app: &App, text: &[u8]) -> Option<Self> {
         let mut sealed = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (nonce, content) = sealed.split_first_chunk_mut::<NONCE_LEN>()?;
-        let content =
-            key(app)?.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::empty(), content).ok()?;
+        let content = key(app)?
+            .open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::empty(), content)
+            .ok()?;
         let (expiry, token) = content.split_first_chunk()?;
         let expires_at = Timestamp::from_unix_ms(i64::from_be_bytes(*expiry));
         let token = Secret::presented(std::str::from_utf8(token).ok()?)?;
@@ -68,9 +85,17 @@ impl Session {
 
     fn seal(&self, app: &App) -> Option<String> {
         let nonce: [u8; NONCE_LEN] = app.core.environment.random();
-        let mut content = [&self.expires_at.unix_ms().to_be_bytes(), self.token.reveal().as_bytes()].concat();
+        let mut content = [
+            &self.expires_at.unix_ms().to_be_bytes(),
+            self.token.reveal().as_bytes(),
+        ]
+        .concat();
         key(app)?
-            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut content)
+            .seal_in_place_append_tag(
+                Nonce::assume_unique_for_key(nonce),
+                Aad::empty(),
+                &mut content,
+            )
             .ok()?;
         Some(URL_SAFE_NO_PAD.encode([&nonce[..], &content].concat()))
     }
@@ -79,12 +104,15 @@ impl Session {
     pub fn cookie(&self, app: &App, headers: &HeaderMap) -> Option<String> {
         let value = self.seal(app)?;
         // The origin shows HTTPS even where TLS ends at a load balancer.
-        let secure = if header(headers, &ORIGIN).is_some_and(|origin| origin.starts_with("https:")) {
+        let secure = if header(headers, &ORIGIN).is_some_and(|origin| origin.starts_with("https:"))
+        {
             "; Secure"
         } else {
             ""
         };
-        Some(format!("{NAME}={value}; Path=/console; Max-Age={LIFETIME_S}; HttpOnly; SameSite=Lax{secure}"))
+        Some(format!(
+            "{NAME}={value}; Path=/console; Max-Age={LIFETIME_S}; HttpOnly; SameSite=Lax{secure}"
+        ))
     }
 
     pub async fn authenticate(
@@ -98,8 +126,15 @@ impl Session {
 
     /// Makes a connection end with this session at the latest.
     pub fn limit(&self, principal: Principal) -> Principal {
-        let expires_at = principal.expires_at.into_iter().chain([self.expires_at]).min();
-        Principal { expires_at, ..principal }
+        let expires_at = principal
+            .expires_at
+            .into_iter()
+            .chain([self.expires_at])
+            .min();
+        Principal {
+            expires_at,
+            ..principal
+        }
     }
 }
 
@@ -108,7 +143,9 @@ pub fn removal() -> String {
 }
 
 fn key(app: &App) -> Option<LessSafeKey> {
-    UnboundKey::new(&AES_256_GCM, &app.admin.session_key).ok().map(LessSafeKey::new)
+    UnboundKey::new(&AES_256_GCM, &app.admin.session_key)
+        .ok()
+        .map(LessSafeKey::new)
 }
 
 /// Admits only the console's own pages, whatever `http.origins` allows. Pages of hosted agents share its host, but are
@@ -117,8 +154,14 @@ pub fn check_origin(headers: &HeaderMap, uri: &Uri) -> Result<(), Refusal> {
     let host = header(headers, &HOST).or_else(|| uri.authority().map(http::uri::Authority::as_str));
     let origin = header(headers, &ORIGIN).and_then(|origin| origin.split_once("://"));
     // Browsers that send this also tell HTTP from HTTPS on the same host.
-    let is_foreign = headers.get("sec-fetch-site").is_some_and(|site| site != "same-origin");
-    if !is_foreign && origin.zip(host).is_some_and(|((_, origin), host)| origin.eq_ignore_ascii_case(host)) {
+    let is_foreign = headers
+        .get("sec-fetch-site")
+        .is_some_and(|site| site != "same-origin");
+    if !is_foreign
+        && origin
+            .zip(host)
+            .is_some_and(|((_, origin), host)| origin.eq_ignore_ascii_case(host))
+    {
         return Ok(());
     }
     let message = "The Origin header of the request does not match the address of the console. If you use a proxy, configure it to forward the Host header unchanged.";

@@ -17,8 +17,8 @@ use crate::rest::tasks::{self, Role};
 async fn load(app: &App, who: &Administrator, id: TaskId) -> Result<(Task, bool), Refused> {
     let caller = who.standing_in_for(app.core.tasks.queries.get_without_input(id).await?.client);
     let (task, roles) = tasks::visible(app, &caller, id).await?;
-    let may_retry =
-        roles.contains(&Role::Client) && matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled);
+    let may_retry = roles.contains(&Role::Client)
+        && matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled);
     Ok((task, may_retry))
 }
 
@@ -32,7 +32,10 @@ pub async fn list(
     let page = page_of(
         app,
         &task,
-        &PageParams { limit: Some(app.config.limits.page_items_max), cursor },
+        &PageParams {
+            limit: Some(app.config.limits.page_items_max),
+            cursor,
+        },
         who.user().map_or(Inspector::Operator, Inspector::User),
     )
     .await?;
@@ -42,7 +45,12 @@ pub async fn list(
     }))
 }
 
-pub async fn page(app: &App, who: &Administrator, id: TaskId, number: u32) -> Result<Value, Refused> {
+pub async fn page(
+    app: &App,
+    who: &Administrator,
+    id: TaskId,
+    number: u32,
+) -> Result<Value, Refused> {
     let (task, may_retry) = load(app, who, id).await?;
     let inspector = who.user().map_or(Inspector::Operator, Inspector::User);
     let detail = app.core.tasks.steps.get(&task, number, inspector).await?;

@@ -25,13 +25,33 @@ const CHILD_ENTRIES_MAX: usize = 20_000;
 pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, Refused> {
     let (report, task, roles) = report::load(app, who, id).await?;
     let children = with_periods(app, &report.children).await?;
-    let owner = app.core.streams.owner(id).await?.filter(|_| who.user().is_none());
+    let owner = app
+        .core
+        .streams
+        .owner(id)
+        .await?
+        .filter(|_| who.user().is_none());
     let (view, usage) = (task.view(), &report.usage);
-    let by_step: Vec<String> = usage.steps.iter().map(|(name, used)| format!("{name}: {used}")).collect();
+    let by_step: Vec<String> = usage
+        .steps
+        .iter()
+        .map(|(name, used)| format!("{name}: {used}"))
+        .collect();
     let link = |file: &StoredFile| json!({ "link": content::file_link(app, file.id, &file.name), "media_type": file.media_type, "size": file.size });
-    let files: Vec<Value> = app.core.tasks.files.of_task(id).await?.iter().map(link).collect();
+    let files: Vec<Value> = app
+        .core
+        .tasks
+        .files
+        .of_task(id)
+        .await?
+        .iter()
+        .map(link)
+        .collect();
     let own = report.row.payment.map(|_| &report.row);
-    let payments: Vec<_> = own.into_iter().chain(report.priced_children.iter().rev()).collect();
+    let payments: Vec<_> = own
+        .into_iter()
+        .chain(report.priced_children.iter().rev())
+        .collect();
     let mut page = json!({
         "files": files,
         "view": "task", "title": "Task", "task": report.row, "sections": [], "schedule": report.schedule,
@@ -65,8 +85,10 @@ pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, R
     page["cleanups"] = json!(report.cleanups);
     page["cleanup_of"] = json!(report.cleanup_of);
     page["payments"] = json!(payments);
-    page["other_payments"] =
-        report.priced_child_count.saturating_sub(report.priced_children.len() as u64).into();
+    page["other_payments"] = report
+        .priced_child_count
+        .saturating_sub(report.priced_children.len() as u64)
+        .into();
     Ok(page)
 }
 
@@ -110,8 +132,15 @@ pub async fn answer(
     let value = value.ok_or_else(|| {
         Refusal::invalid("The answer must be JSON that matches the schema of the question.")
     })?;
-    let answer = Answer { question: question.into(), value: Some(Json::of(&value)), ..Answer::default() };
-    tasks.replies.answer(requester, id, AnswersRequest::new(vec![answer])).await?;
+    let answer = Answer {
+        question: question.into(),
+        value: Some(Json::of(&value)),
+        ..Answer::default()
+    };
+    tasks
+        .replies
+        .answer(requester, id, AnswersRequest::new(vec![answer]))
+        .await?;
     who.audit("answer question", &id);
     Ok(())
 }

@@ -28,22 +28,43 @@ static TEMPLATES: LazyLock<Result<Environment<'static>, minijinja::Error>> = Laz
     templates.add_template("payments.html", include_str!("templates/payments.html"))?;
     templates.add_template("steps.html", include_str!("templates/steps.html"))?;
     templates.add_template("step-parts.html", include_str!("templates/step-parts.html"))?;
-    templates.add_template("conversation.html", include_str!("templates/conversation.html"))?;
+    templates.add_template(
+        "conversation.html",
+        include_str!("templates/conversation.html"),
+    )?;
     templates.add_template("composer.html", include_str!("templates/composer.html"))?;
     templates.add_filter("duration", duration);
-    templates.add_function("tag_filter", |name: &str, value: &str| json!({ name: value }).to_string());
+    templates.add_function("tag_filter", |name: &str, value: &str| {
+        json!({ name: value }).to_string()
+    });
     Ok(templates)
 });
 
-pub fn render(template: &str, who: Option<&Administrator>, mut page: Value) -> Result<String, Refusal> {
-    page["role"] = who.map(|who| if who.user().is_some() { "user" } else { "operator" }).into();
-    page["may_change"] = who.is_some_and(|who| who.caller().principal.scopes.allows(Scope::Write)).into();
+pub fn render(
+    template: &str,
+    who: Option<&Administrator>,
+    mut page: Value,
+) -> Result<String, Refusal> {
+    page["role"] = who
+        .map(|who| {
+            if who.user().is_some() {
+                "user"
+            } else {
+                "operator"
+            }
+        })
+        .into();
+    page["may_change"] = who
+        .is_some_and(|who| who.caller().principal.scopes.allows(Scope::Write))
+        .into();
     let failed = |error: &minijinja::Error| {
         tracing::error!(%error, cause = ?std::error::Error::source(error), "cannot render a page of the console");
         Refusal::new(ErrorCode::Internal)
     };
     let template = TEMPLATES.as_ref().map_err(failed)?.get_template(template);
-    template.and_then(|template| template.render(convert(page))).map_err(|error| failed(&error))
+    template
+        .and_then(|template| template.render(convert(page)))
+        .map_err(|error| failed(&error))
 }
 
 /// Converts JSON by hand: through serde, numbers of arbitrary precision would arrive as maps.
@@ -51,11 +72,15 @@ fn convert(value: Value) -> minijinja::Value {
     match value {
         Value::Null => ().into(),
         Value::Bool(value) => value.into(),
-        Value::Number(number) => number.as_i64().map_or_else(|| number.as_f64().into(), Into::into),
+        Value::Number(number) => number
+            .as_i64()
+            .map_or_else(|| number.as_f64().into(), Into::into),
         Value::String(text) => text.into(),
         Value::Array(items) => items.into_iter().map(convert).collect(),
-        Value::Object(fields) => {
-            minijinja::Value::from_pairs(fields.into_iter().map(|(name, value)| (name, convert(value))))
-        }
+        Value::Object(fields) => minijinja::Value::from_pairs(
+            fields
+                .into_iter()
+                .map(|(name, value)| (name, convert(value))),
+        ),
     }
 }

@@ -68,7 +68,11 @@ struct Segment {
 impl Segment {
     fn of(period: &Period, now: Timestamp) -> Self {
         let start = period.started_at.unix_ms();
-        Self { phase: Phase::of(period), start, end: period.ended_at.unwrap_or(now).unix_ms().max(start) }
+        Self {
+            phase: Phase::of(period),
+            start,
+            end: period.ended_at.unwrap_or(now).unix_ms().max(start),
+        }
     }
 }
 
@@ -82,23 +86,43 @@ struct Bar {
 /// Returns the `rows` of the timeline in the order in which they started, and the `ticks` of its axis.
 /// `children` is ordered from newest to oldest.
 pub fn layout(report: &TaskReport, children: &[(&TaskRow, Vec<Period>)], now: Timestamp) -> Value {
-    let own: Vec<Segment> = report.periods.iter().map(|row| Segment::of(&row.period, now)).collect();
+    let own: Vec<Segment> = report
+        .periods
+        .iter()
+        .map(|row| Segment::of(&row.period, now))
+        .collect();
     let mut bars: Vec<Bar> = Vec::new();
     for (row, segment) in report.periods.iter().zip(&own) {
         let row = json!({ "period": row, "ms": row.duration_ms });
-        bars.push(Bar { start: segment.start, segments: vec![*segment], row });
+        bars.push(Bar {
+            start: segment.start,
+            segments: vec![*segment],
+            row,
+        });
     }
-    bars.extend(children.iter().rev().map(|(child, periods)| child_bar(child, periods, now)));
+    bars.extend(
+        children
+            .iter()
+            .rev()
+            .map(|(child, periods)| child_bar(child, periods, now)),
+    );
     let own = without_overlaps(own);
     let mut inherited = Vec::new();
     for step in &report.steps {
         // The row of a child task replaces the row of the call that created it.
-        if children.iter().any(|(child, _)| Some(child.id) == step.child_task_id) {
+        if children
+            .iter()
+            .any(|(child, _)| Some(child.id) == step.child_task_id)
+        {
             continue;
         }
         let mut row = json!({ "step": step, "ms": step.duration_ms });
         if step.attempt.is_some() {
-            bars.push(Bar { start: step.started_at.unix_ms(), segments: step_segments(step, &own), row });
+            bars.push(Bar {
+                start: step.started_at.unix_ms(),
+                segments: step_segments(step, &own),
+                row,
+            });
         } else {
             // A retry reuses steps that ran before the task was created. Their bars would compress all other bars.
             row["segments"] = json!([]);
@@ -107,9 +131,16 @@ pub fn layout(report: &TaskReport, children: &[(&TaskRow, Vec<Period>)], now: Ti
     }
     bars.sort_by_key(|bar| bar.start);
     let first = bars.first().map_or(0, |bar| bar.start);
-    let total_ms = bars.iter().flat_map(|bar| &bar.segments).map(|part| part.end - first).fold(1, i64::max);
+    let total_ms = bars
+        .iter()
+        .flat_map(|bar| &bar.segments)
+        .map(|part| part.end - first)
+        .fold(1, i64::max);
     let mut rows = inherited;
-    for Bar { segments, mut row, .. } in bars {
+    for Bar {
+        segments, mut row, ..
+    } in bars
+    {
         row["segments"] = Value::Array(rectangles(segments, first, total_ms));
         rows.push(row);
     }
@@ -124,10 +155,21 @@ fn without_overlaps(mut segments: Vec<Segment>) -> Vec<Segment> {
 
 fn child_bar(child: &TaskRow, periods: &[Period], now: Timestamp) -> Bar {
     let start = child.created_at.unix_ms();
-    let ms = child.duration_ms.unwrap_or(now.ms_since(child.created_at)).max(0);
-    let mut segments = without_overlaps(periods.iter().map(|period| Segment::of(period, now)).collect());
-    let waited_ms: i64 =
-        segments.iter().filter(|part| part.phase.is_wait()).map(|part| part.end - part.start).sum();
+    let ms = child
+        .duration_ms
+        .unwrap_or(now.ms_since(child.created_at))
+        .max(0);
+    let mut segments = without_overlaps(
+        periods
+            .iter()
+            .map(|period| Segment::of(period, now))
+            .collect(),
+    );
+    let waited_ms: i64 = segments
+        .iter()
+        .filter(|part| part.phase.is_wait())
+        .map(|part| part.end - part.start)
+        .sum();
     let outcome = match child.status {
         TaskStatus::Pending | TaskStatus::InProgress => None,
         TaskStatus::Completed => Some(Phase::Completed),
@@ -135,8 +177,16 @@ fn child_bar(child: &TaskRow, periods: &[Period], now: Timestamp) -> Bar {
         TaskStatus::Cancelled => Some(Phase::Cancelled),
     };
     // A task can end while it waits, in which case no attempt shows its outcome.
-    segments.extend(outcome.map(|phase| Segment { phase, start: start + ms, end: start + ms }));
-    Bar { start, segments, row: json!({ "child": child, "ms": ms, "waited_ms": waited_ms }) }
+    segments.extend(outcome.map(|phase| Segment {
+        phase,
+        start: start + ms,
+        end: start + ms,
+    }));
+    Bar {
+        start,
+        segments,
+        row: json!({ "child": child, "ms": ms, "waited_ms": waited_ms }),
+    }
 }
 
 /// A step cannot run while its task waits, so the waits in `task` interrupt the bar of the step.
@@ -152,18 +202,33 @@ fn step_segments(step: &StepView, task: &[Segment]) -> Vec<Segment> {
     let mut start = step.started_at.unix_ms();
     let end = start + step.duration_ms;
     if !matches!(step.kind, StepKind::Step | StepKind::Branch) {
-        let mut segments = vec![Segment { phase: Phase::Waiting, start, end }];
+        let mut segments = vec![Segment {
+            phase: Phase::Waiting,
+            start,
+            end,
+        }];
         if !step.status.is_open() {
-            segments.push(Segment { phase, start: end, end });
+            segments.push(Segment {
+                phase,
+                start: end,
+                end,
+            });
         }
         return segments;
     }
     let mut segments = Vec::new();
     for wait in task {
         if wait.phase.is_wait() && wait.start >= start && wait.start < end {
-            segments.push(Segment { phase: Phase::Working, start, end: wait.start });
+            segments.push(Segment {
+                phase: Phase::Working,
+                start,
+                end: wait.start,
+            });
             start = wait.end.min(end);
-            segments.push(Segment { end: start, ..*wait });
+            segments.push(Segment {
+                end: start,
+                ..*wait
+            });
         }
     }
     if segments.is_empty() || start < end || !step.status.is_open() {
@@ -208,7 +273,11 @@ fn ticks(total_ms: i64) -> Vec<Value> {
     let tick = |index: i64| {
         let count = index * multiple;
         let x = SCALE * count * unit_ms / total_ms;
-        let label = if index == 0 { "0".to_owned() } else { format!("{count} {unit}") };
+        let label = if index == 0 {
+            "0".to_owned()
+        } else {
+            format!("{count} {unit}")
+        };
         json!({ "x": x, "label": label })
     };
     (0..=total_ms / (multiple * unit_ms)).map(tick).collect()
@@ -222,16 +291,30 @@ mod tests {
     fn the_axis_has_a_few_round_ticks_at_any_length() {
         assert_eq!(ticks(8_000)[1], json!({ "x": 250, "label": "2 s" }));
         for power in 0..45 {
-            assert!((2..=5).contains(&ticks(1_i64 << power).len()), "2^{power} ms");
+            assert!(
+                (2..=5).contains(&ticks(1_i64 << power).len()),
+                "2^{power} ms"
+            );
         }
     }
 
     #[test]
     fn thousands_of_short_segments_are_merged() {
         let segment = |start: i64| {
-            let phase = if start < 5_000 { Phase::Queued } else { Phase::Working };
-            Segment { phase, start, end: start + 1 }
+            let phase = if start < 5_000 {
+                Phase::Queued
+            } else {
+                Phase::Working
+            };
+            Segment {
+                phase,
+                start,
+                end: start + 1,
+            }
         };
-        assert_eq!(rectangles((0..10_000).map(segment).collect(), 0, 10_000).len(), 2);
+        assert_eq!(
+            rectangles((0..10_000).map(segment).collect(), 0, 10_000).len(),
+            2
+        );
     }
 }

@@ -23,7 +23,10 @@ fn chart(meter: &str, sums: &[UsageSum], today: i64) -> Value {
     let mut days = [0_i64; DAYS as usize];
     for sum in sums {
         let age = today - sum.at.unwrap_or_default().unix_ms() / Interval::Day.ms();
-        if let Some(day) = usize::try_from(DAYS - 1 - age).ok().and_then(|place| days.get_mut(place)) {
+        if let Some(day) = usize::try_from(DAYS - 1 - age)
+            .ok()
+            .and_then(|place| days.get_mut(place))
+        {
             *day = day.saturating_add(sum.amounts.get(meter).unwrap_or(0));
         }
     }
@@ -34,19 +37,36 @@ fn chart(meter: &str, sums: &[UsageSum], today: i64) -> Value {
 
 pub async fn page(app: &App, who: &Administrator, uri: &Uri) -> Result<Value, Refused> {
     let UsageParams { per, tags, .. } = read_query(uri)?;
-    let per = per.map(|per| per.trim().to_owned()).filter(|per| !per.is_empty()).unwrap_or(CAPABILITY.into());
-    let params = UsageParams { per: Some(per), tags, every: Some(Interval::Day), ..UsageParams::default() };
+    let per = per
+        .map(|per| per.trim().to_owned())
+        .filter(|per| !per.is_empty())
+        .unwrap_or(CAPABILITY.into());
+    let params = UsageParams {
+        per: Some(per),
+        tags,
+        every: Some(Interval::Day),
+        ..UsageParams::default()
+    };
     let sums = sums_for(app, who.caller(), &params).await?;
     let totals: Amounts = sums.iter().flat_map(|sum| sum.amounts.iter()).collect();
     let today = app.core.environment.now().unix_ms() / Interval::Day.ms();
-    let charts: Vec<Value> = totals.iter().map(|(meter, _)| chart(meter, &sums, today)).collect();
+    let charts: Vec<Value> = totals
+        .iter()
+        .map(|(meter, _)| chart(meter, &sums, today))
+        .collect();
     let mut by_value: BTreeMap<_, Amounts> = BTreeMap::new();
     for sum in &sums {
         let amounts = by_value.entry(&sum.value).or_default();
-        sum.amounts.iter().for_each(|(meter, micros)| amounts.add(meter.into(), micros));
+        sum.amounts
+            .iter()
+            .for_each(|(meter, micros)| amounts.add(meter.into(), micros));
     }
     let mut rows: Vec<_> = by_value.into_iter().collect();
-    let first = totals.iter().next().map(|(meter, _)| meter).unwrap_or_default();
+    let first = totals
+        .iter()
+        .next()
+        .map(|(meter, _)| meter)
+        .unwrap_or_default();
     rows.sort_by_key(|(_, amounts)| Reverse(amounts.get(first)));
     let others = rows.drain(rows.len().min(ROWS_MAX)..).count();
     Ok(json!({

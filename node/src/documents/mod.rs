@@ -23,7 +23,13 @@ pub fn asyncapi() -> String {
         let mut messages = Map::new();
         for (direction, events) in [("receive", topic.inbound), ("send", topic.outbound)] {
             for event in events {
-                describe(&name, direction, message(event), &mut messages, &mut operations);
+                describe(
+                    &name,
+                    direction,
+                    message(event),
+                    &mut messages,
+                    &mut operations,
+                );
             }
         }
         channels.insert(name, channel(topic, messages));
@@ -63,7 +69,10 @@ fn describe(
     operations: &mut Map<String, Value>,
 ) {
     // A message may have a different payload in each direction.
-    let key = format!("{direction}.{}", message["name"].as_str().unwrap_or_default());
+    let key = format!(
+        "{direction}.{}",
+        message["name"].as_str().unwrap_or_default()
+    );
     let operation = json!({
         "action": direction,
         "channel": { "$ref": format!("#/channels/{channel}") },
@@ -79,8 +88,7 @@ fn realtime_frames(channels: &mut Map<String, Value>, operations: &mut Map<Strin
     let mut messages = Map::new();
     for (direction, frames) in [("receive", catalog::REQUESTS), ("send", catalog::FRAMES)] {
         for frame in frames {
-            let message =
-                json!({ "name": frame.name, "summary": frame.description, "payload": schema(frame.schema) });
+            let message = json!({ "name": frame.name, "summary": frame.description, "payload": schema(frame.schema) });
             describe("realtime", direction, message, &mut messages, operations);
         }
     }
@@ -104,8 +112,7 @@ fn schema(text: &str) -> Value {
 }
 
 fn message(event: &EventEntry) -> Value {
-    let mut message =
-        json!({ "name": event.name, "summary": event.description, "payload": schema(event.payload) });
+    let mut message = json!({ "name": event.name, "summary": event.description, "payload": schema(event.payload) });
     if let (Some(reply), Some(fields)) = (event.reply, message.as_object_mut()) {
         fields.insert("x-reply".into(), schema(reply));
     }
@@ -114,7 +121,11 @@ fn message(event: &EventEntry) -> Value {
 
 fn channel(topic: &TopicEntry, messages: Map<String, Value>) -> Value {
     let paths = |transport: &str| -> Vec<String> {
-        topic.mounts.iter().map(|mount| format!("{}/{transport}", mount.path())).collect()
+        topic
+            .mounts
+            .iter()
+            .map(|mount| format!("{}/{transport}", mount.path()))
+            .collect()
     };
     let parameters: Map<String, Value> = topic
         .pattern
@@ -160,16 +171,29 @@ pub fn errors_markdown() -> String {
     let requests = ErrorCode::ALL.iter().map(|code| {
         let (reason, rest_code, status) = (code.reason(), code.rest_code(), code.http_status());
         let retryable = if code.retryable() { "yes" } else { "no" };
-        format!("| `{reason}` | `{rest_code}` | {status} | {retryable} | {} |", code.meaning())
+        format!(
+            "| `{reason}` | `{rest_code}` | {status} | {retryable} | {} |",
+            code.meaning()
+        )
     });
-    let closes = CloseCode::ALL.iter().map(|code| format!("| {} | {} |", code.number(), code.meaning()));
+    let closes = CloseCode::ALL
+        .iter()
+        .map(|code| format!("| {} | {} |", code.number(), code.meaning()));
     let problems = Problem::ALL.iter().map(|problem| {
-        format!("| `{}` | {} | {} |", problem.code(), problem.http_status(), problem.meaning())
+        format!(
+            "| `{}` | {} | {} |",
+            problem.code(),
+            problem.http_status(),
+            problem.meaning()
+        )
     });
     include_str!("errors.template")
         .replace("%REQUEST_ERRORS%", &requests.collect::<Vec<_>>().join("\n"))
         .replace("%CLOSE_CODES%", &closes.collect::<Vec<_>>().join("\n"))
-        .replace("%REALTIME_ERRORS%", &problems.collect::<Vec<_>>().join("\n"))
+        .replace(
+            "%REALTIME_ERRORS%",
+            &problems.collect::<Vec<_>>().join("\n"),
+        )
 }
 
 pub(crate) fn pretty(value: &Value) -> String {
@@ -201,25 +225,45 @@ mod tests {
         }
         let mut both = 0;
         for topic in TOPICS {
-            let found: Vec<&Value> =
-                channels.values().filter(|channel| channel["address"] == topic.pattern).collect();
+            let found: Vec<&Value> = channels
+                .values()
+                .filter(|channel| channel["address"] == topic.pattern)
+                .collect();
             assert_eq!(found.len(), 1, "{}", topic.pattern);
             let messages = &found[0]["messages"];
             for event in topic.inbound {
                 let message = &messages[format!("receive.{}", event.name)];
                 assert_eq!(message["name"], event.name);
-                assert_eq!(message["payload"], super::schema(event.payload), "{}", event.name);
-                assert_eq!(message["x-reply"], super::schema(event.reply.unwrap()), "{}", event.name);
+                assert_eq!(
+                    message["payload"],
+                    super::schema(event.payload),
+                    "{}",
+                    event.name
+                );
+                assert_eq!(
+                    message["x-reply"],
+                    super::schema(event.reply.unwrap()),
+                    "{}",
+                    event.name
+                );
                 both += usize::from(topic.outbound.iter().any(|other| other.name == event.name));
             }
             for event in topic.outbound {
                 let message = &messages[format!("send.{}", event.name)];
-                assert_eq!(message["payload"], super::schema(event.payload), "{}", event.name);
+                assert_eq!(
+                    message["payload"],
+                    super::schema(event.payload),
+                    "{}",
+                    event.name
+                );
             }
         }
         assert!(both >= 8, "{both}");
         for (name, operation) in document["operations"].as_object().unwrap() {
-            let message = operation["messages"][0]["$ref"].as_str().unwrap().trim_start_matches('#');
+            let message = operation["messages"][0]["$ref"]
+                .as_str()
+                .unwrap()
+                .trim_start_matches('#');
             assert!(document.pointer(message).is_some(), "{name}: {message}");
         }
         assert!(!super::asyncapi().contains("annex"));

@@ -46,7 +46,12 @@ const IMPORTANT: [&str; 20] = [
     "log.level",
 ];
 
-const DURATION_UNITS: &[(i64, &str)] = &[(86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1_000, "s")];
+const DURATION_UNITS: &[(i64, &str)] = &[
+    (86_400_000, "d"),
+    (3_600_000, "h"),
+    (60_000, "min"),
+    (1_000, "s"),
+];
 const SIZE_UNITS: &[(i64, &str)] = &[(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
 
 /// Larger bounds are machine limits, and not worth documenting.
@@ -63,7 +68,10 @@ struct Field {
 
 fn fields(structure: &str) -> Vec<Field> {
     let head = format!("pub struct {structure} {{\n");
-    let Some((_, body)) = SOURCES.iter().find_map(|source| source.split_once(head.as_str())) else {
+    let Some((_, body)) = SOURCES
+        .iter()
+        .find_map(|source| source.split_once(head.as_str()))
+    else {
         return Vec::new();
     };
     let body = body.split("\n}").next().unwrap_or_default();
@@ -76,8 +84,17 @@ fn fields(structure: &str) -> Vec<Field> {
             group = Some(heading.to_owned());
         } else if let Some(name) = line.strip_prefix("#[serde(rename = \"") {
             renamed = name.split('"').next().map(str::to_owned);
-        } else if let Some((name, kind)) = line.strip_prefix("pub ").and_then(|field| field.split_once(':')) {
-            let kind = kind.trim().trim_end_matches(',').rsplit("::").next().unwrap_or_default().to_owned();
+        } else if let Some((name, kind)) = line
+            .strip_prefix("pub ")
+            .and_then(|field| field.split_once(':'))
+        {
+            let kind = kind
+                .trim()
+                .trim_end_matches(',')
+                .rsplit("::")
+                .next()
+                .unwrap_or_default()
+                .to_owned();
             let name = renamed.take().unwrap_or_else(|| name.to_owned());
             found.push(Field {
                 name,
@@ -104,7 +121,9 @@ fn refused(name: &str, value: u64) -> Option<String> {
     let error = combine(None, &[], &[(name.to_owned(), value.to_string())]).err()?;
     let problem = error.0.strip_prefix(name)?.strip_prefix(": must be ")?;
     let bound = problem.split(", ").next()?;
-    let is_bound = ["at least ", "at most ", "from "].iter().any(|start| bound.starts_with(start));
+    let is_bound = ["at least ", "at most ", "from "]
+        .iter()
+        .any(|start| bound.starts_with(start));
     is_bound.then(|| bound.to_owned())
 }
 
@@ -117,7 +136,11 @@ fn bounds(name: &str, default: Option<&Value>) -> String {
     let largest = [BOUND_MAX, u64::from(u32::MAX), u64::from(u16::MAX)];
     let most = largest.into_iter().find_map(|value| refused(name, value));
     let most = most.filter(|bound| least.as_ref() != Some(bound));
-    [least, most].into_iter().flatten().map(|bound| format!("; {bound}")).collect()
+    [least, most]
+        .into_iter()
+        .flatten()
+        .map(|bound| format!("; {bound}"))
+        .collect()
 }
 
 /// Formats a duration or a size with the largest unit that divides it, in a form that the setting accepts.
@@ -129,7 +152,10 @@ fn with_unit(name: &str, number: i64) -> String {
     } else {
         return number.to_string();
     };
-    match units.iter().find(|(size, _)| number > 0 && number % *size == 0) {
+    match units
+        .iter()
+        .find(|(size, _)| number > 0 && number % *size == 0)
+    {
         Some((size, unit)) => format!("{}{unit}", number / *size),
         None => number.to_string(),
     }
@@ -141,8 +167,10 @@ fn shown(name: &str, default: Option<&Value>) -> String {
         Some(Value::Integer(number)) => format!("`{}`", with_unit(name, *number)),
         // A table is shown in one line, as `--set` takes it.
         Some(Value::Table(fields)) if !fields.is_empty() => {
-            let fields: Vec<String> =
-                fields.iter().map(|(name, value)| format!("{name} = {value}")).collect();
+            let fields: Vec<String> = fields
+                .iter()
+                .map(|(name, value)| format!("{name} = {value}"))
+                .collect();
             format!("`{{ {} }}`", fields.join(", "))
         }
         Some(value) => format!("`{value}`"),
@@ -167,10 +195,20 @@ pub fn reference() -> String {
             let name = format!("{}.{}", section.name, setting.name);
             let default = given.and_then(|given| given.get(&setting.name));
             let (shown, bounds) = (shown(&name, default), bounds(&name, default));
-            let _infallible = writeln!(out, "* **`{name}`** (default: {shown}{bounds}): {}", setting.meaning);
+            let _infallible = writeln!(
+                out,
+                "* **`{name}`** (default: {shown}{bounds}): {}",
+                setting.meaning
+            );
             if let Some(row) = IMPORTANT.iter().position(|listed| *listed == name.as_str()) {
-                let summary = setting.meaning.split(". ").next().unwrap_or_default().trim_end_matches('.');
-                important[row] = format!("| [`{name}`](#{}) | {shown} | {summary}. |", section.name);
+                let summary = setting
+                    .meaning
+                    .split(". ")
+                    .next()
+                    .unwrap_or_default()
+                    .trim_end_matches('.');
+                important[row] =
+                    format!("| [`{name}`](#{}) | {shown} | {summary}. |", section.name);
             }
         }
     }
@@ -190,9 +228,12 @@ mod tests {
     fn known_and_explained() -> (Vec<String>, BTreeMap<String, String>) {
         let known = setting_names().unwrap_or_default();
         let explained = meanings().into_iter().flat_map(|(section, settings)| {
-            settings
-                .into_iter()
-                .map(move |setting| (format!("{}.{}", section.name, setting.name), setting.meaning))
+            settings.into_iter().map(move |setting| {
+                (
+                    format!("{}.{}", section.name, setting.name),
+                    setting.meaning,
+                )
+            })
         });
         (known, explained.collect())
     }
@@ -204,14 +245,23 @@ mod tests {
         assert!(known.len() > 120, "{}", known.len());
         for name in &known {
             let meaning = explained.get(name).map(String::as_str).unwrap_or_default();
-            assert!(meaning.len() > 12 && meaning.ends_with('.'), "{name}: {meaning:?}");
+            assert!(
+                meaning.len() > 12 && meaning.ends_with('.'),
+                "{name}: {meaning:?}"
+            );
         }
         // Tables that are empty by default have no names of their own.
-        let unknown: Vec<&String> = explained.keys().filter(|name| !known.contains(name)).collect();
+        let unknown: Vec<&String> = explained
+            .keys()
+            .filter(|name| !known.contains(name))
+            .collect();
         assert!(unknown.is_empty(), "{unknown:?}");
         let text = reference();
         assert!(!text.contains(".rs"), "a user has no sources");
-        assert!(!text.replace("| [`", "").contains("[`"), "links lead nowhere there");
+        assert!(
+            !text.replace("| [`", "").contains("[`"),
+            "links lead nowhere there"
+        );
     }
 
     #[test]
@@ -226,9 +276,12 @@ mod tests {
     fn defaults_are_accepted_with_the_units_that_the_page_shows() {
         for (section, settings) in Table::try_from(Config::default()).unwrap() {
             for (setting, default) in settings.as_table().unwrap() {
-                let Some(number) = default.as_integer() else { continue };
+                let Some(number) = default.as_integer() else {
+                    continue;
+                };
                 let name = format!("{section}.{setting}");
-                let config = combine(None, &[], &[(name.clone(), with_unit(&name, number))]).unwrap();
+                let config =
+                    combine(None, &[], &[(name.clone(), with_unit(&name, number))]).unwrap();
                 assert_eq!(config, Config::default(), "{name}");
             }
         }

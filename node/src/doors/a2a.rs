@@ -36,7 +36,12 @@ pub fn refused(refusal: &Refusal) -> Response {
 }
 
 pub async fn call(client: Client, Id(target): Id<String>, body: Bytes) -> Response {
-    let header = |name| client.headers.get(name).and_then(|value| value.to_str().ok());
+    let header = |name| {
+        client
+            .headers
+            .get(name)
+            .and_then(|value| value.to_str().ok())
+    };
     let version = header("a2a-version").unwrap_or_default();
     let (id, call) = request::read(
         &body,
@@ -47,7 +52,10 @@ pub async fn call(client: Client, Id(target): Id<String>, body: Bytes) -> Respon
     let answered = async { Box::pin(dispatch(client, &target, id.clone(), call?)).await };
     answered.await.unwrap_or_else(|error| {
         let response = json_response(error.status(), error.response(&id).encode());
-        error.refusal.iter().fold(response, |response, refusal| with_advice(response, refusal))
+        error
+            .refusal
+            .iter()
+            .fold(response, |response, refusal| with_advice(response, refusal))
     })
 }
 
@@ -62,12 +70,15 @@ async fn dispatch(client: Client, target: &str, id: Json, call: Call) -> Result<
             let start = client.start(&task).await?;
             return Ok(Following::new(client, start, encoder).respond());
         }
-        Call::Get { task, history_length } => {
-            show(&client, &find(&client, &task).await?, history_length).await?
-        }
+        Call::Get {
+            task,
+            history_length,
+        } => show(&client, &find(&client, &task).await?, history_length).await?,
         Call::List(call) => list(&client, &call).await?,
         Call::Cancel(task) => match client.cancel(find(&client, &task).await?.id).await {
-            Err(refusal) if is_too_late(&refusal) => return Err(NOT_CANCELABLE.saying("the task has ended")),
+            Err(refusal) if is_too_late(&refusal) => {
+                return Err(NOT_CANCELABLE.saying("the task has ended"));
+            }
             cancelled => show(&client, &cancelled?, None).await?,
         },
     };
@@ -76,7 +87,9 @@ async fn dispatch(client: Client, target: &str, id: Json, call: Call) -> Result<
 
 async fn find(client: &Client, id: &str) -> Result<Task, Error> {
     match client.task_named(id).await {
-        Err(refusal) if refusal.code == ErrorCode::NotFound => Err(TASK_NOT_FOUND.saying("Task not found")),
+        Err(refusal) if refusal.code == ErrorCode::NotFound => {
+            Err(TASK_NOT_FOUND.saying("Task not found"))
+        }
         found => Ok(found?),
     }
 }
@@ -84,7 +97,8 @@ async fn find(client: &Client, id: &str) -> Result<Task, Error> {
 async fn open_task(client: &Client, id: &str) -> Result<Task, Error> {
     let task = find(client, id).await?;
     if task.status.is_final() {
-        Err(UNSUPPORTED.saying("the task has ended. To start a new task, send a message without `taskId`"))
+        Err(UNSUPPORTED
+            .saying("the task has ended. To start a new task, send a message without `taskId`"))
     } else {
         Ok(task)
     }
@@ -92,32 +106,51 @@ async fn open_task(client: &Client, id: &str) -> Result<Task, Error> {
 
 /// A task without a conversation is its own context.
 async fn context_of(client: &Client, task: &Task) -> Result<String, Refusal> {
-    let Some(conversation) = task.turn_of() else { return Ok(task.id.to_string()) };
+    let Some(conversation) = task.turn_of() else {
+        return Ok(task.id.to_string());
+    };
     match client.app.core.conversations.get(conversation).await {
         Err(refusal) if refusal.code == ErrorCode::NotFound => Ok(task.id.to_string()),
         found => Ok(found?.name),
     }
 }
 
-async fn view(client: &Client, task: &Task, history_length: Option<usize>) -> Result<TaskView, Refusal> {
+async fn view(
+    client: &Client,
+    task: &Task,
+    history_length: Option<usize>,
+) -> Result<TaskView, Refusal> {
     let tasks = &client.app.core.tasks;
     let context = context_of(client, task).await?;
     if history_length == Some(0) {
         return Ok(TaskView::of(task, context, &[], history_length));
     }
     Ok(TaskView::of(
-        &client.requester().shown_task(tasks.queries.with_input(task).await?.into_owned()),
+        &client
+            .requester()
+            .shown_task(tasks.queries.with_input(task).await?.into_owned()),
         context,
         &tasks.notes.steering(task.id).await?,
         history_length,
     ))
 }
 
-async fn show(client: &Client, task: &Task, history_length: Option<usize>) -> Result<Object, Refusal> {
-    Ok(view(client, task, history_length).await?.show(&client.signed_output(task).await?))
+async fn show(
+    client: &Client,
+    task: &Task,
+    history_length: Option<usize>,
+) -> Result<Object, Refusal> {
+    Ok(view(client, task, history_length)
+        .await?
+        .show(&client.signed_output(task).await?))
 }
 
-async fn send(client: Client, target: &Target, id: Json, call: SendCall) -> Result<Response, Error> {
+async fn send(
+    client: Client,
+    target: &Target,
+    id: Json,
+    call: SendCall,
+) -> Result<Response, Error> {
     if call.reply != Reply::AtOnce {
         client.admit_stream()?;
     }
@@ -126,14 +159,24 @@ async fn send(client: Client, target: &Target, id: Json, call: SendCall) -> Resu
         None => Box::pin(send_turn(&client, target, &call)).await?,
     };
     Ok(match call.reply {
-        Reply::Streamed => Following::new(client, start, TaskEncoder::new(id, view, Flow::End)).respond(),
+        Reply::Streamed => {
+            Following::new(client, start, TaskEncoder::new(id, view, Flow::End)).respond()
+        }
         Reply::AtEndOrWait => blocking(Arc::new(client), id, start, view),
         Reply::AtOnce if start.answered.is_empty() => {
             json_response(200, sent(&id, &view.show(&start.output)))
         }
         Reply::AtOnce => json_response(
             200,
-            sent(&id, &show(&client, &client.task(start.task).await?, call.history_length).await?),
+            sent(
+                &id,
+                &show(
+                    &client,
+                    &client.task(start.task).await?,
+                    call.history_length,
+                )
+                .await?,
+            ),
         ),
     })
 }
@@ -142,23 +185,32 @@ fn sent(id: &Json, task: &Object) -> Vec<u8> {
     response(id, &Object::default().with("task", task)).encode()
 }
 
-async fn send_turn(client: &Client, target: &Target, call: &SendCall) -> Result<(Start, TaskView), Refusal> {
+async fn send_turn(
+    client: &Client,
+    target: &Target,
+    call: &SendCall,
+) -> Result<(Start, TaskView), Refusal> {
     let environment = &client.app.core.environment;
-    let context = call
-        .context
-        .clone()
-        .unwrap_or_else(|| ConversationId::new(environment.now(), environment.id_entropy()).to_string());
+    let context = call.context.clone().unwrap_or_else(|| {
+        ConversationId::new(environment.now(), environment.id_entropy()).to_string()
+    });
     client.conversation(&context, "contextId")?;
     let (start, turn) = client.send(target, &context, call.turn()).await?;
     let view = match turn {
-        Some(turn) => TaskView::of_new(turn.into(), context, environment.now(), call.history_length),
+        Some(turn) => {
+            TaskView::of_new(turn.into(), context, environment.now(), call.history_length)
+        }
         None => view(client, &client.task(start.task).await?, call.history_length).await?,
     };
     Ok((start, view))
 }
 
 /// Answers a waiting task, or steers a running one.
-async fn send_to_task(client: &Client, id: &str, call: &SendCall) -> Result<(Start, TaskView), Error> {
+async fn send_to_task(
+    client: &Client,
+    id: &str,
+    call: &SendCall,
+) -> Result<(Start, TaskView), Error> {
     let core = &client.app.core;
     let task = open_task(client, id).await?;
     if let Some(context) = &call.context
@@ -179,10 +231,23 @@ async fn send_to_task(client: &Client, id: &str, call: &SendCall) -> Result<(Sta
             ));
         }
         answers if answers.is_empty() => {
-            client.party.end_user().into_iter().try_for_each(|user| core.conversations.take_rate(user))?;
-            Box::pin(core.tasks.replies.send_message(client.requester(), task.id, call.text())).await?;
+            client
+                .party
+                .end_user()
+                .into_iter()
+                .try_for_each(|user| core.conversations.take_rate(user))?;
+            Box::pin(
+                core.tasks
+                    .replies
+                    .send_message(client.requester(), task.id, call.text()),
+            )
+            .await?;
         }
-        answers => start.answered = client.answer(task.id, answers, Some((A2A, &call.options))).await?,
+        answers => {
+            start.answered = client
+                .answer(task.id, answers, Some((A2A, &call.options)))
+                .await?
+        }
     }
     Ok((start, view(client, &task, call.history_length).await?))
 }
@@ -201,18 +266,26 @@ fn blocking(client: Arc<Client>, id: Json, start: Start, mut view: TaskView) -> 
     let mut response = following::respond(
         &client,
         topic,
-        KeepAlive { text: " ", ..KEEP_ALIVE },
+        KeepAlive {
+            text: " ",
+            ..KEEP_ALIVE
+        },
         reply.flat_map(stream::iter),
         cut_short,
     );
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
 /// The store cannot filter by every state, so a page may have fewer tasks than its size.
 async fn list(client: &Client, call: &ListCall) -> Result<Object, Refusal> {
-    let conversation =
-        call.context.as_ref().map(|name| client.conversation(name, "contextId")).transpose()?;
+    let conversation = call
+        .context
+        .as_ref()
+        .map(|name| client.conversation(name, "contextId"))
+        .transpose()?;
     let filter = TaskFilter {
         // A conversation's id already implies its client, and the turns are found sooner by that id alone.
         client: conversation.is_none().then_some(client.owner.client),
@@ -221,22 +294,35 @@ async fn list(client: &Client, call: &ListCall) -> Result<Object, Refusal> {
         conversation,
         ..TaskFilter::default()
     };
-    let request = PageRequest { limit: call.page_size, after: call.after.map(|task| *task.as_bytes()) };
+    let request = PageRequest {
+        limit: call.page_size,
+        after: call.after.map(|task| *task.as_bytes()),
+    };
     let page = client.app.core.tasks.queries.list(filter, request).await?;
-    let (listed, others): (Vec<&Task>, Vec<&Task>) =
-        page.items.iter().partition(|task| client.requester().lists(task) && call.matches(task));
+    let (listed, others): (Vec<&Task>, Vec<&Task>) = page
+        .items
+        .iter()
+        .partition(|task| client.requester().lists(task) && call.matches(task));
     let mut next = page.next.map(TaskId::from_bytes);
     let mut shown = Vec::new();
     let mut bytes = 0;
     for task in listed {
-        let whole = match Ending::of(task).filter(|_| !call.with_artifacts && task.server_parts() == 0) {
+        let whole = match Ending::of(task)
+            .filter(|_| !call.with_artifacts && task.server_parts() == 0)
+        {
             Some(ending) => view(client, task, call.history_length)
                 .await?
-                .show(&Output::Ended(Vec::new(), client.requester().shown_ending(ending))),
+                .show(&Output::Ended(
+                    Vec::new(),
+                    client.requester().shown_ending(ending),
+                )),
             None => show(client, task, call.history_length).await?,
         };
         bytes += whole.bytes();
-        shown.push((task.updated_at, whole.filter(|name| call.with_artifacts || name != "artifacts")));
+        shown.push((
+            task.updated_at,
+            whole.filter(|name| call.with_artifacts || name != "artifacts"),
+        ));
         if bytes > client.app.config.limits.history_page_bytes_max {
             next = Some(task.id);
             break;

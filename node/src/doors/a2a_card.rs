@@ -2,7 +2,9 @@
 
 use axum::response::Response;
 use http::Uri;
-use http::header::{CACHE_CONTROL, ETAG, HeaderMap, HeaderValue, IF_NONE_MATCH, LAST_MODIFIED, VARY};
+use http::header::{
+    CACHE_CONTROL, ETAG, HeaderMap, HeaderValue, IF_NONE_MATCH, LAST_MODIFIED, VARY,
+};
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::audience::Viewer;
@@ -40,8 +42,12 @@ pub async fn show(
         (None, Ok(party)) => Box::pin(schema_for(&app, &party, &target)).await?,
         (None, Err(_)) => None,
     };
-    let base =
-        forwarded::base_url(&headers, &uri, origin.is_proxied, app.config.http.tls_certificate.is_some());
+    let base = forwarded::base_url(
+        &headers,
+        &uri,
+        origin.is_proxied,
+        app.config.http.tls_certificate.is_some(),
+    );
     let url = format!("{base}{}/", uri.path().trim_end_matches(CARD_PATH));
     let card = Json::of(&card(&target, &url, agent.as_ref(), schema.as_slice()));
     let tag = format!("\"{:x}\"", fingerprint(&card));
@@ -49,29 +55,62 @@ pub async fn show(
         .get(IF_NONE_MATCH)
         .and_then(|tags| tags.to_str().ok())
         .is_some_and(|tags| tags.contains(&tag));
-    let mut response = if is_known { json_response(304, ()) } else { json_response(200, card.bytes()) };
-    let modified = agent.map(|agent| agent.updated_at).unwrap_or_default().http_date();
+    let mut response = if is_known {
+        json_response(304, ())
+    } else {
+        json_response(200, card.bytes())
+    };
+    let modified = agent
+        .map(|agent| agent.updated_at)
+        .unwrap_or_default()
+        .http_date();
     // Private, since a shared cache could give one client the address that another has forged.
-    let caching = [(CACHE_CONTROL, "private, max-age=300".into()), (ETAG, tag), (LAST_MODIFIED, modified)];
+    let caching = [
+        (CACHE_CONTROL, "private, max-age=300".into()),
+        (ETAG, tag),
+        (LAST_MODIFIED, modified),
+    ];
     response.headers_mut().extend(
-        caching.into_iter().filter_map(|(name, value)| Some((name, HeaderValue::try_from(value).ok()?))),
+        caching
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, HeaderValue::try_from(value).ok()?))),
     );
-    response.headers_mut().append(VARY, HeaderValue::from_static("authorization, x-api-key"));
+    response
+        .headers_mut()
+        .append(VARY, HeaderValue::from_static("authorization, x-api-key"));
     Ok(response)
 }
 
 /// Nothing for a target that the party may not address.
-async fn schema_for(app: &App, party: &Party, target: &str) -> Result<Option<InputSchema>, Refusal> {
-    let Ok(sender) = party.sender() else { return Ok(None) };
-    match app.core.conversations.input_schema(sender, &Target::of(target)).await {
+async fn schema_for(
+    app: &App,
+    party: &Party,
+    target: &str,
+) -> Result<Option<InputSchema>, Refusal> {
+    let Ok(sender) = party.sender() else {
+        return Ok(None);
+    };
+    match app
+        .core
+        .conversations
+        .input_schema(sender, &Target::of(target))
+        .await
+    {
         Err(refusal) if refusal.code.retryable() => Err(refusal),
-        found => Ok(found.ok().flatten().map(|schema| InputSchema { capability: target.to_owned(), schema })),
+        found => Ok(found.ok().flatten().map(|schema| InputSchema {
+            capability: target.to_owned(),
+            schema,
+        })),
     }
 }
 
 async fn public_agent(app: &App, id: AgentId) -> StoreResult<Option<Agent>> {
     let is_public = |agent: &Agent| {
-        agent.status.is_discoverable() && agent.is_visible_to(&Viewer { agent: None, owner: None })
+        agent.status.is_discoverable()
+            && agent.is_visible_to(&Viewer {
+                agent: None,
+                owner: None,
+            })
     };
     match app.core.agents.get(id).await {
         Err(StoreError::NotFound) => Ok(None),

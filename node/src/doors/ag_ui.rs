@@ -35,7 +35,12 @@ pub async fn run(
     let run = Run::read(&client.read(&body)?)?;
     client.admit_stream()?;
     let Some((start, joined)) = Box::pin(enter(&client, &target, &run)).await? else {
-        client.app.core.conversations.require_target(client.party.sender()?, &target).await?;
+        client
+            .app
+            .core
+            .conversations
+            .require_target(client.party.sender()?, &target)
+            .await?;
         let mut response = Response::new(encode::<RunEncoder>(&empty_run(&run), true).into());
         event_stream::set_headers(response.headers_mut());
         return Ok(response);
@@ -55,12 +60,20 @@ type Entered = (Start, Option<Task>);
 async fn enter(client: &Client, target: &Target, run: &Run) -> Result<Option<Entered>, Refusal> {
     let conversations = &client.app.core.conversations;
     let id = client.conversation(&run.thread, "threadId")?;
-    if let Some(known) = conversations.find_turn(id, [TurnName::Key(run.id.clone())]).await? {
+    if let Some(known) = conversations
+        .find_turn(id, [TurnName::Key(run.id.clone())])
+        .await?
+    {
         return join(client, known.position.task).await.map(Some);
     }
     let mut new = run.new_message()?;
     // With answers, a known message is not one to regenerate.
-    if run.resumes() && conversations.find_turn(id, run.last_turn()).await?.is_some() {
+    if run.resumes()
+        && conversations
+            .find_turn(id, run.last_turn())
+            .await?
+            .is_some()
+    {
         new = None;
     }
     let says_more = new.as_ref().is_some_and(|new| !new.sent.is_empty());
@@ -79,7 +92,9 @@ async fn enter(client: &Client, target: &Target, run: &Run) -> Result<Option<Ent
         && run.tool_results().next().is_some()
         && let Some(task) = conversations.current_turn(id).await?
     {
-        client.answer_open(task, None, |question| run.tool_answer(question)).await?;
+        client
+            .answer_open(task, None, |question| run.tool_answer(question))
+            .await?;
     }
     let joined = match new {
         None => conversations.current_turn(id).await?,
@@ -98,10 +113,22 @@ async fn answer(
     conversation: ConversationId,
     run: &Run,
 ) -> Result<Option<Entered>, Refusal> {
-    let Some(id) = client.app.core.conversations.current_turn(conversation).await? else { return Ok(None) };
+    let Some(id) = client
+        .app
+        .core
+        .conversations
+        .current_turn(conversation)
+        .await?
+    else {
+        return Ok(None);
+    };
     // Read first, since a snapshot has to begin with the state from before the answer.
     let task = client.app.core.tasks.queries.get(id).await?;
-    let start = client.answer_open(id, Some((AG_UI, &run.options)), |question| run.answer(question)).await?;
+    let start = client
+        .answer_open(id, Some((AG_UI, &run.options)), |question| {
+            run.answer(question)
+        })
+        .await?;
     let joined = Some(task).filter(|_| !is_up_to_date(run, id, start.output.parts()));
     Ok((!start.answered.is_empty()).then_some((start, joined)))
 }

@@ -22,15 +22,24 @@ use crate::http::answer::{Answer, Handled, Refused};
 use crate::rest::conversations::StoppedTurns;
 use crate::rest::extract::{Id, Pair};
 
-pub async fn send(client: Client, Id(target): Id<String>, body: Bytes) -> Result<Response, Refused> {
+pub async fn send(
+    client: Client,
+    Id(target): Id<String>,
+    body: Bytes,
+) -> Result<Response, Refused> {
     let target = client.target(&target)?;
-    let Request { conversation: name, action, previous } = Request::read(&client.read(&body)?)?;
+    let Request {
+        conversation: name,
+        action,
+        previous,
+    } = Request::read(&client.read(&body)?)?;
     let id = client.conversation(&name, "id")?;
     client.admit_stream()?;
     if let Some(sent) = previous
         && client.app.core.conversations.current_turn(id).await? == Some(sent.task)
     {
-        Box::pin(client.answer_open(sent.task, None, |question| sent.tool_answer(question))).await?;
+        Box::pin(client.answer_open(sent.task, None, |question| sent.tool_answer(question)))
+            .await?;
     }
     let (start, continued) = match action {
         Action::Send(new) => (client.send_last(&target, &name, *new).await?.0, None),
@@ -44,7 +53,9 @@ pub async fn send(client: Client, Id(target): Id<String>, body: Bytes) -> Result
                 .ok_or_else(unknown_answer)?;
             (
                 client
-                    .answer_open(sent.task, Some((AI_SDK, &sent.options)), |question| sent.answer(question))
+                    .answer_open(sent.task, Some((AI_SDK, &sent.options)), |question| {
+                        sent.answer(question)
+                    })
                     .await?,
                 Some(sent),
             )
@@ -65,27 +76,47 @@ pub async fn resume(client: Client, path: Pair<String, String>) -> Result<Respon
 }
 
 pub async fn messages(client: Client, path: Pair<String, String>) -> Result<Response, Refused> {
-    let page = PageRequest { limit: HistoryParams::TURNS, after: None };
+    let page = PageRequest {
+        limit: HistoryParams::TURNS,
+        after: None,
+    };
     let turns = match client
         .app
         .core
         .conversations
-        .history(client.requester(), conversation(&client, &path)?, None, page)
+        .history(
+            client.requester(),
+            conversation(&client, &path)?,
+            None,
+            page,
+        )
         .await
     {
         Err(refusal) if refusal.code == ErrorCode::NotFound => Vec::new(),
         page => page?.items,
     };
-    let open: Vec<TaskId> = turns.iter().filter(|turn| !turn.status.is_final()).map(|turn| turn.id).collect();
+    let open: Vec<TaskId> = turns
+        .iter()
+        .filter(|turn| !turn.status.is_final())
+        .map(|turn| turn.id)
+        .collect();
     let mut turns: Vec<Turn> = turns.into_iter().map(Turn::from).collect();
     Box::pin(client.show_files(turns.iter_mut().collect())).await?;
     let messages: Vec<_> = turns.into_iter().flat_map(Turn::into_messages).collect();
-    Ok(json_response(200, Json::of(&ui_messages(&messages, client.respondent(), &open)).bytes()))
+    Ok(json_response(
+        200,
+        Json::of(&ui_messages(&messages, client.respondent(), &open)).bytes(),
+    ))
 }
 
 pub async fn stop(client: Client, path: Pair<String, String>) -> Handled {
     Answer::ok(&StoppedTurns {
-        cancelled: client.app.core.conversations.stop(conversation(&client, &path)?).await?,
+        cancelled: client
+            .app
+            .core
+            .conversations
+            .stop(conversation(&client, &path)?)
+            .await?,
     })
 }
 
@@ -100,6 +131,9 @@ fn conversation(
 fn stream(client: Client, start: Start, continued: Option<Continuation>) -> Response {
     let encoder = MessageEncoder::new(start.task.to_string(), client.respondent(), continued);
     let mut response = Following::new(client, start, encoder).respond();
-    response.headers_mut().insert("x-vercel-ai-ui-message-stream", HeaderValue::from_static("v1"));
+    response.headers_mut().insert(
+        "x-vercel-ai-ui-message-stream",
+        HeaderValue::from_static("v1"),
+    );
     response
 }

@@ -60,7 +60,11 @@ pub struct Start {
 
 impl Start {
     fn of_new(task: TaskId) -> Self {
-        Self { task, output: Output::default(), answered: Vec::new() }
+        Self {
+            task,
+            output: Output::default(),
+            answered: Vec::new(),
+        }
     }
 }
 
@@ -69,7 +73,10 @@ pub type NewOptions<'a> = Option<(Protocol, &'a Object)>;
 
 #[must_use]
 pub const fn is_too_late(refusal: &Refusal) -> bool {
-    matches!(refusal.code, ErrorCode::AlreadyAnswered | ErrorCode::TaskNotActive)
+    matches!(
+        refusal.code,
+        ErrorCode::AlreadyAnswered | ErrorCode::TaskNotActive
+    )
 }
 
 impl FromRequestParts<Arc<App>> for Client {
@@ -77,7 +84,10 @@ impl FromRequestParts<Arc<App>> for Client {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
         let party = Party::from_request_parts(parts, app).await?;
-        let Params(DoorParams { external_client, if_busy }) = Params::from_request_parts(parts, app).await?;
+        let Params(DoorParams {
+            external_client,
+            if_busy,
+        }) = Params::from_request_parts(parts, app).await?;
         let owner = party.owner(app, external_client)?;
         let origin = Origin::from_request_parts(parts, app).await?;
         let is_trimmed = parts.extensions.get::<Trimmed>().is_some();
@@ -121,7 +131,9 @@ impl Client {
 
     /// `field` is what the protocol calls the name.
     pub fn conversation(&self, name: &str, field: &'static str) -> Result<ConversationId, Refusal> {
-        self.owner.conversation(name).map_err(|refusal| refusal.named(field))
+        self.owner
+            .conversation(name)
+            .map_err(|refusal| refusal.named(field))
     }
 
     /// Comes before a task is made, so that none is made for a response that is then refused.
@@ -135,19 +147,36 @@ impl Client {
         written_bytes: Option<usize>,
     ) -> Result<crate::admission::StorePermit, Refusal> {
         let now_ms = self.app.core.environment.monotonic_ms();
-        self.app.admission.store_permit(self.party.principal().tenant, written_bytes, now_ms).await
+        self.app
+            .admission
+            .store_permit(self.party.principal().tenant, written_bytes, now_ms)
+            .await
     }
 
     async fn address(&self, target: &Target, request: TurnRequest) -> Result<TurnRequest, Refusal> {
-        self.app.core.conversations.require_target(self.party.sender()?, target).await?;
+        self.app
+            .core
+            .conversations
+            .require_target(self.party.sender()?, target)
+            .await?;
         // A backend passes on what its user's page has sent, which must not name another user's file.
         if self.party.end_user().is_none() {
-            for document in [&request.message, &request.options, &request.context].into_iter().flatten() {
-                self.app.core.tasks.files.require_users_files(&self.owner, document).await?;
+            for document in [&request.message, &request.options, &request.context]
+                .into_iter()
+                .flatten()
+            {
+                self.app
+                    .core
+                    .tasks
+                    .files
+                    .require_users_files(&self.owner, document)
+                    .await?;
             }
         }
         let mut request = target.address(request);
-        request.external_client.clone_from(&self.owner.external_client);
+        request
+            .external_client
+            .clone_from(&self.owner.external_client);
         request.is_forwarded = matches!(self.requester(), Requester::Forwarded(..));
         request.if_busy = self.if_busy.or(request.if_busy);
         Ok(request)
@@ -161,7 +190,14 @@ impl Client {
         request: TurnRequest,
     ) -> Result<(Start, Option<TurnView>), Refusal> {
         let request = self.address(target, request).await?;
-        match Box::pin(self.app.core.conversations.send(self.party.sender()?, name, request)).await? {
+        match Box::pin(
+            self.app
+                .core
+                .conversations
+                .send(self.party.sender()?, name, request),
+        )
+        .await?
+        {
             (turn, true) => Ok((Start::of_new(turn.id), Some(turn))),
             (turn, false) => Ok((self.start(&self.task(turn.id).await?).await?, None)),
         }
@@ -178,9 +214,8 @@ impl Client {
         let id = self.owner.conversation(name)?;
         // A new conversation imports the earlier messages, and must not lose any.
         if self.is_trimmed && conversations.current_turn(id).await?.is_none() {
-            return Err(
-                limit!(self.app.config.limits, http_body_bytes_max).refusal(ErrorCode::PayloadTooLarge)
-            );
+            return Err(limit!(self.app.config.limits, http_body_bytes_max)
+                .refusal(ErrorCode::PayloadTooLarge));
         }
         let request = conversations.place(id, new).await?;
         let (start, turn) = Box::pin(self.send(target, name, request)).await?;
@@ -188,26 +223,52 @@ impl Client {
     }
 
     /// Makes a task without a conversation.
-    pub async fn send_alone(&self, target: &Target, request: TurnRequest) -> Result<Start, Refusal> {
+    pub async fn send_alone(
+        &self,
+        target: &Target,
+        request: TurnRequest,
+    ) -> Result<Start, Refusal> {
         let request = self.address(target, request).await?;
         Ok(Start::of_new(
-            Box::pin(self.app.core.conversations.send_alone(self.party.sender()?, &request)).await?.id,
+            Box::pin(
+                self.app
+                    .core
+                    .conversations
+                    .send_alone(self.party.sender()?, &request),
+            )
+            .await?
+            .id,
         ))
     }
 
     /// Reads a task without its input. `not_found` unless the task belongs to this client.
     pub async fn task(&self, id: TaskId) -> Result<Task, Refusal> {
-        let (task, roles) = self.app.core.tasks.access.as_party(self.requester(), id).await?;
-        if roles.contains(&Role::Client) { Ok(task) } else { Err(ErrorCode::NotFound.into()) }
+        let (task, roles) = self
+            .app
+            .core
+            .tasks
+            .access
+            .as_party(self.requester(), id)
+            .await?;
+        if roles.contains(&Role::Client) {
+            Ok(task)
+        } else {
+            Err(ErrorCode::NotFound.into())
+        }
     }
 
     pub async fn task_named(&self, id: &str) -> Result<Task, Refusal> {
-        self.task(id.parse().map_err(|_| ErrorCode::NotFound)?).await
+        self.task(id.parse().map_err(|_| ErrorCode::NotFound)?)
+            .await
     }
 
     pub async fn start(&self, task: &Task) -> Result<Start, Refusal> {
         let output = Box::pin(self.app.core.conversations.output(self.requester(), task)).await?;
-        Ok(Start { task: task.id, output, answered: Vec::new() })
+        Ok(Start {
+            task: task.id,
+            output,
+            answered: Vec::new(),
+        })
     }
 
     /// Returns the ids of the questions.
@@ -218,7 +279,10 @@ impl Client {
         options: NewOptions<'_>,
     ) -> Result<Vec<String>, Refusal> {
         let tasks = &self.app.core.tasks;
-        let answered: Vec<String> = answers.iter().map(|answer| answer.question.clone()).collect();
+        let answered: Vec<String> = answers
+            .iter()
+            .map(|answer| answer.question.clone())
+            .collect();
         if answers.is_empty() {
             return Ok(answered);
         }
@@ -226,9 +290,12 @@ impl Client {
         if let Some((protocol, fields)) = options
             && let Some(task) = Some(tasks.queries.get(task).await?).filter(Task::has_message)
         {
-            request.options = protocol.replace_in(TurnInput::of_task(&task).options.as_ref(), fields);
+            request.options =
+                protocol.replace_in(TurnInput::of_task(&task).options.as_ref(), fields);
         }
-        Box::pin(tasks.replies.answer(self.requester(), task, request)).await.map(|_| answered)
+        Box::pin(tasks.replies.answer(self.requester(), task, request))
+            .await
+            .map(|_| answered)
     }
 
     /// Gives the answers that the client has for the open questions. One that comes second is ignored.
@@ -241,15 +308,32 @@ impl Client {
         let mut races = 0;
         loop {
             let start = self.start(&self.task(task).await?).await?;
-            let answers = start.output.questions().iter().filter_map(&answer).collect();
+            let answers = start
+                .output
+                .questions()
+                .iter()
+                .filter_map(&answer)
+                .collect();
             match self.answer(task, answers, options).await {
                 Err(refusal) if is_too_late(&refusal) && races < RACES_MAX => races += 1,
-                answered => return Ok(Start { answered: answered?, ..start }),
+                answered => {
+                    return Ok(Start {
+                        answered: answered?,
+                        ..start
+                    });
+                }
             }
         }
     }
 
     pub async fn cancel(&self, task: TaskId) -> Result<Task, Refusal> {
-        Box::pin(self.app.core.tasks.cancellation.cancel(self.requester(), task, None)).await
+        Box::pin(
+            self.app
+                .core
+                .tasks
+                .cancellation
+                .cancel(self.requester(), task, None),
+        )
+        .await
     }
 }

@@ -31,7 +31,9 @@ impl<S: Send + Sync> FromRequest<S> for BodyWithFiles {
         match request.extensions_mut().remove() {
             Some(body) => Ok(Self::TooLarge(body)),
             None => Ok(Self::Read(
-                Bytes::from_request(request, state).await.map_err(|_| ErrorCode::MalformedRequest)?,
+                Bytes::from_request(request, state)
+                    .await
+                    .map_err(|_| ErrorCode::MalformedRequest)?,
             )),
         }
     }
@@ -40,13 +42,20 @@ impl<S: Send + Sync> FromRequest<S> for BodyWithFiles {
 impl Client {
     /// Replaces a `file` part's reference with a signed address.
     pub fn sign(&self, part: &mut Part) {
-        self.app.core.files.signer.sign_part(&self.address.0, part, self.app.core.environment.now());
+        self.app.core.files.signer.sign_part(
+            &self.address.0,
+            part,
+            self.app.core.environment.now(),
+        );
     }
 
     /// A task's output so far, with signed addresses.
     pub async fn signed_output(&self, task: &Task) -> Result<Output, Refusal> {
         let mut output = self.start(task).await?.output;
-        output.parts_mut().iter_mut().for_each(|part| self.sign(part));
+        output
+            .parts_mut()
+            .iter_mut()
+            .for_each(|part| self.sign(part));
         Ok(output)
     }
 
@@ -57,7 +66,11 @@ impl Client {
     pub async fn show_files(&self, turns: Vec<&mut Turn>) -> Result<(), Refusal> {
         let config = &self.app.config;
         let reaches_server = self.party.end_user().is_some() || config.http.public_url.is_some();
-        let mut room = if reaches_server { 0 } else { config.limits.history_page_bytes_max as u64 };
+        let mut room = if reaches_server {
+            0
+        } else {
+            config.limits.history_page_bytes_max as u64
+        };
         for turn in turns.into_iter().rev() {
             for part in turn.file_parts() {
                 Box::pin(self.app.core.files.inline_part(part, &mut room)).await?;
@@ -80,7 +93,12 @@ impl Client {
         }
         // What is kept, and one file both as it is sent and decoded.
         let tenant = self.party.principal().tenant;
-        let _memory = self.app.admission.large_bytes.take(tenant, limit.value.saturating_mul(3)).await?;
+        let _memory = self
+            .app
+            .admission
+            .large_bytes
+            .take(tenant, limit.value.saturating_mul(3))
+            .await?;
         let uploader = Uploader::new(self.party.sender()?, self.owner.external_client.clone());
         let (mut frames, mut extractor) = (body.into_stream(), Extractor::default());
         while let Some(frame) = frames.next().await.transpose()? {
@@ -92,9 +110,15 @@ impl Client {
                 };
                 drop(url);
                 extractor.put(
-                    &Box::pin(self.app.core.tasks.files.store_inline(&uploader, None, inline))
-                        .await?
-                        .to_string(),
+                    &Box::pin(
+                        self.app
+                            .core
+                            .tasks
+                            .files
+                            .store_inline(&uploader, None, inline),
+                    )
+                    .await?
+                    .to_string(),
                 );
             }
             if extractor.bytes() > limit.value {

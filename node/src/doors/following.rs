@@ -30,7 +30,10 @@ use crate::http::event_stream::KeepAlive;
 use crate::rest::stream_events;
 
 /// Python's clients give up after 5 s without a byte.
-pub const KEEP_ALIVE: KeepAlive = KeepAlive { every: Duration::from_secs(3), ..KeepAlive::COMMENT };
+pub const KEEP_ALIVE: KeepAlive = KeepAlive {
+    every: Duration::from_secs(3),
+    ..KeepAlive::COMMENT
+};
 const _: () = assert!(KEEP_ALIVE.every.as_secs() < 5);
 
 pub struct Following<E> {
@@ -48,9 +51,14 @@ fn interrupted(cause: &str) -> Refusal {
 }
 
 /// Gives an encoder all that precedes a task's output.
-pub async fn load_history(client: &Client, task: Task, encoder: &mut impl Encoder) -> Result<(), Refusal> {
+pub async fn load_history(
+    client: &Client,
+    task: Task,
+    encoder: &mut impl Encoder,
+) -> Result<(), Refusal> {
     let requester = client.requester();
-    let mut earlier = Box::pin(client.app.core.conversations.turns_before(requester, &task)).await?;
+    let mut earlier =
+        Box::pin(client.app.core.conversations.turns_before(requester, &task)).await?;
     let mut own = Turn::of(&requester.shown_task(task));
     Box::pin(client.show_files(earlier.iter_mut().chain([&mut own]).collect())).await?;
     encoder.set_history(earlier, own);
@@ -60,13 +68,27 @@ pub async fn load_history(client: &Client, task: Task, encoder: &mut impl Encode
 impl<E: Encoder + Send + 'static> Following<E> {
     pub fn new(
         client: impl Into<Arc<Client>>,
-        Start { task, mut output, answered }: Start,
+        Start {
+            task,
+            mut output,
+            answered,
+        }: Start,
         encoder: E,
     ) -> Box<Self> {
         let client: Arc<Client> = client.into();
-        output.parts_mut().iter_mut().for_each(|part| Self::show(&client, part));
+        output
+            .parts_mut()
+            .iter_mut()
+            .for_each(|part| Self::show(&client, part));
         let follower = Follower::new(encoder, output, answered);
-        Box::new(Self { client, task, follower, batches: None, share: None, cancels: false })
+        Box::new(Self {
+            client,
+            task,
+            follower,
+            batches: None,
+            share: None,
+            cancels: false,
+        })
     }
 
     /// A signed address would differ between two readings of the same events.
@@ -112,11 +134,18 @@ impl<E: Encoder + Send + 'static> Following<E> {
         let app = &self.client.app;
         let limit = limit!(app.config.limits, large_bytes_max);
         if bytes > SMALL_BYTES && self.share.is_none() {
-            self.share = app.admission.followed_bytes.try_take(self.client.party.principal().tenant, bytes);
+            self.share = app
+                .admission
+                .followed_bytes
+                .try_take(self.client.party.principal().tenant, bytes);
         }
         let fits = bytes <= SMALL_BYTES
             || bytes <= limit.value && self.share.as_mut().is_some_and(|share| share.resize(bytes));
-        if fits { Ok(()) } else { Err(limit.refusal(ErrorCode::Overloaded)) }
+        if fits {
+            Ok(())
+        } else {
+            Err(limit.refusal(ErrorCode::Overloaded))
+        }
     }
 
     async fn read(&mut self, after: u64) -> Result<(), Refusal> {
@@ -131,16 +160,27 @@ impl<E: Encoder + Send + 'static> Following<E> {
                     reads_parts: true,
                     generation: None,
                 };
-                self.batches.insert(Box::pin(app.core.streams.follow(reader, self.task)).await?.boxed())
+                self.batches.insert(
+                    Box::pin(app.core.streams.follow(reader, self.task))
+                        .await?
+                        .boxed(),
+                )
             }
         };
-        for event in batches.next().await.ok_or_else(|| interrupted("the stream has closed"))? {
+        for event in batches
+            .next()
+            .await
+            .ok_or_else(|| interrupted("the stream has closed"))?
+        {
             match event {
-                StreamEvent::Chunk { seq, body } => {
-                    self.follower.chunk_shown(&Chunk { seq, body, idempotency_key: None }, &|part| {
-                        Self::show(&self.client, part)
-                    })
-                }
+                StreamEvent::Chunk { seq, body } => self.follower.chunk_shown(
+                    &Chunk {
+                        seq,
+                        body,
+                        idempotency_key: None,
+                    },
+                    &|part| Self::show(&self.client, part),
+                ),
                 StreamEvent::Restart(_) if E::NEEDS_HISTORY => {
                     let load = async {
                         let task = app.core.tasks.queries.get(self.task).await?;
@@ -150,25 +190,36 @@ impl<E: Encoder + Send + 'static> Following<E> {
                 }
                 StreamEvent::Ended { ending, .. } => {
                     if self.follower.after().is_some()
-                        && self.follower.encoder.needs_usage(self.follower.output.parts())
+                        && self
+                            .follower
+                            .encoder
+                            .needs_usage(self.follower.output.parts())
                     {
                         let task = Box::pin(self.client.task(self.task)).await?;
                         let usage = Box::pin(app.core.usage.of_task(&task)).await?;
                         self.follower.encoder.set_usage(&task, &usage.tree);
                     }
-                    if E::NEEDS_HISTORY && are_replaced(self.follower.output.parts()).contains(&true) {
+                    if E::NEEDS_HISTORY
+                        && are_replaced(self.follower.output.parts()).contains(&true)
+                    {
                         let task = Box::pin(app.core.tasks.queries.get(self.task)).await?;
-                        Box::pin(load_history(&self.client, task, &mut self.follower.encoder)).await?;
+                        Box::pin(load_history(&self.client, task, &mut self.follower.encoder))
+                            .await?;
                     }
-                    self.follower.end(&self.client.requester().shown_ending(ending))
+                    self.follower
+                        .end(&self.client.requester().shown_ending(ending))
                 }
                 StreamEvent::Interrupted(refusal) => return Err(interrupted(refusal.sentence())),
-                StreamEvent::Joined { truncated: true, .. } => {
+                StreamEvent::Joined {
+                    truncated: true, ..
+                } => {
                     return Err(interrupted(
                         "the task's chunks have expired, so its output can no longer be streamed. Read the task's result instead",
                     ));
                 }
-                StreamEvent::Joined { .. } | StreamEvent::Restart(_) | StreamEvent::Stall { .. } => {}
+                StreamEvent::Joined { .. }
+                | StreamEvent::Restart(_)
+                | StreamEvent::Stall { .. } => {}
             }
         }
         Ok(())
@@ -181,14 +232,21 @@ impl<E: Encoder + Send + 'static> Following<E> {
         let topic = task_stream_topic(self.task);
         let cut_short = encode::<E>(&[self.follower.encoder.interrupted()], true);
         let portions = stream::unfold((self, false), |(mut following, is_over)| async move {
-            let (encoded, is_last) = if is_over { None } else { following.next().await.ok() }?;
+            let (encoded, is_last) = if is_over {
+                None
+            } else {
+                following.next().await.ok()
+            }?;
             Some(((encoded.into(), is_last), (following, is_last)))
         });
         respond(&client, topic, KEEP_ALIVE, portions, cut_short)
     }
 
     /// The output when the task has ended or waits, or else when `deadline` resolves. For an encoder that writes nothing.
-    pub async fn output(mut self: Box<Self>, deadline: impl Future<Output = ()>) -> Result<Output, Refusal> {
+    pub async fn output(
+        mut self: Box<Self>,
+        deadline: impl Future<Output = ()>,
+    ) -> Result<Output, Refusal> {
         tokio::select! {
             biased;
             ended = self.next() => ended.map(|_| self.cancels = false)?,
@@ -199,10 +257,16 @@ impl<E: Encoder + Send + 'static> Following<E> {
 
     /// Like [`Self::output`], for a handler that has sent nothing yet. The wait counts as a stream, and ends with the
     /// client's credential or the node.
-    pub async fn wait(self: Box<Self>, deadline: impl Future<Output = ()>) -> Result<Output, Refusal> {
+    pub async fn wait(
+        self: Box<Self>,
+        deadline: impl Future<Output = ()>,
+    ) -> Result<Output, Refusal> {
         let client = self.client.clone();
         let Client { app, party, .. } = &*client;
-        let waiting = app.core.connections.waiting(party.principal(), "task", app.closing.child_token());
+        let waiting =
+            app.core
+                .connections
+                .waiting(party.principal(), "task", app.closing.child_token());
         tokio::select! {
             output = self.output(deadline) => return output,
             () = waiting.ended().cancelled() => {}
@@ -226,7 +290,10 @@ impl<E> Drop for Following<E> {
         {
             let client = self.client.clone();
             let task = self.task;
-            self.client.app.handlers.spawn(async move { client.cancel(task).await.is_ok() });
+            self.client
+                .app
+                .handlers
+                .spawn(async move { client.cancel(task).await.is_ok() });
         }
     }
 }
@@ -247,7 +314,9 @@ pub fn respond(
         portion
     });
     let last = stream::iter(
-        Some(Ok(cut_short.into())).into_iter().filter(move |_| !is_complete.load(Ordering::Relaxed)),
+        Some(Ok(cut_short.into()))
+            .into_iter()
+            .filter(move |_| !is_complete.load(Ordering::Relaxed)),
     );
     stream_events::respond(
         &client.app,

@@ -29,12 +29,22 @@ pub fn refused(refusal: &Refusal) -> Response {
 }
 
 pub async fn models(client: Client) -> Result<Response, Refused> {
-    let targets = client.app.core.conversations.targets(client.party.sender()?).await?;
+    let targets = client
+        .app
+        .core
+        .conversations
+        .targets(client.party.sender()?)
+        .await?;
     Ok(json_response(200, openai::models(&targets).encode()))
 }
 
 pub async fn model(client: Client, Id(target): Id<String>) -> Result<Response, Refused> {
-    client.app.core.conversations.require_target(client.party.sender()?, &Target::of(&target)).await?;
+    client
+        .app
+        .core
+        .conversations
+        .require_target(client.party.sender()?, &Target::of(&target))
+        .await?;
     Ok(json_response(200, openai::model(&target).encode()))
 }
 
@@ -47,16 +57,24 @@ pub async fn complete(
     let permit = client.store_permit(Some(body.len())).await?;
     let request = Request::read(&client.read(&body)?)?;
     let (start, after_seq) = Box::pin(enter(&client, &request)).await?;
-    let mut encoder =
-        CompletionEncoder::new(&request, start.task, after_seq, client.app.core.environment.now());
+    let mut encoder = CompletionEncoder::new(
+        &request,
+        start.task,
+        after_seq,
+        client.app.core.environment.now(),
+    );
     if request.is_streamed {
-        return Ok(Following::new(client, start, encoder).cancelling().respond());
+        return Ok(Following::new(client, start, encoder)
+            .cancelling()
+            .respond());
     }
     drop((permit, body, request));
     let (client, task) = (Arc::new(client), start.task);
     let waited = async {
-        let output =
-            Following::new(client.clone(), start, Silent).cancelling().wait(hung_up.cancelled()).await?;
+        let output = Following::new(client.clone(), start, Silent)
+            .cancelling()
+            .wait(hung_up.cancelled())
+            .await?;
         load_usage(&client, task, &output, &mut encoder).await?;
         Ok::<_, Refusal>(output)
     };
@@ -86,19 +104,29 @@ pub async fn load_usage(
 /// The reply for a task that did not complete: a 400 if a provider rejected its request, or else a 500 with `error`.
 /// The task is read again, because the error that an end user sees lacks the provider's status.
 pub async fn failed(client: &Client, task: TaskId, error: Object) -> Response {
-    let ending =
-        client.app.core.tasks.queries.get_without_input(task).await.ok().and_then(|task| Ending::of(&task));
+    let ending = client
+        .app
+        .core
+        .tasks
+        .queries
+        .get_without_input(task)
+        .await
+        .ok()
+        .and_then(|task| Ending::of(&task));
     not_to_repeat(match ending.filter(openai::is_rejection) {
-        Some(ending) => {
-            json_response(400, openai::rejection(&client.requester().shown_ending(ending)).encode())
-        }
+        Some(ending) => json_response(
+            400,
+            openai::rejection(&client.requester().shown_ending(ending)).encode(),
+        ),
         None => json_response(500, error.encode()),
     })
 }
 
 /// A client or a balancer that repeated the request would make another task.
 pub fn not_to_repeat(mut failed: Response) -> Response {
-    failed.headers_mut().insert("x-should-retry", HeaderValue::from_static("false"));
+    failed
+        .headers_mut()
+        .insert("x-should-retry", HeaderValue::from_static("false"));
     failed.extensions_mut().insert(crate::hosted::MayHaveRun);
     failed
 }
@@ -111,11 +139,18 @@ async fn enter(client: &Client, request: &Request) -> Result<(Start, u64), Refus
     if let Some(task) = request.continued() {
         match answer(client, request, task).await {
             // The request has the whole history, so a new task can go on from there.
-            Err(refusal) if is_trusted && (is_too_late(&refusal) || refusal.code == ErrorCode::NotFound) => {}
+            Err(refusal)
+                if is_trusted && (is_too_late(&refusal) || refusal.code == ErrorCode::NotFound) => {
+            }
             answered => return answered,
         }
     }
-    Ok((client.send_alone(&target, request.task(is_trusted)?).await?, 0))
+    Ok((
+        client
+            .send_alone(&target, request.task(is_trusted)?)
+            .await?,
+        0,
+    ))
 }
 
 async fn answer(client: &Client, request: &Request, id: TaskId) -> Result<(Start, u64), Refusal> {
@@ -130,7 +165,11 @@ async fn answer(client: &Client, request: &Request, id: TaskId) -> Result<(Start
         ));
     }
     let is_trusted = client.party.end_user().is_none();
-    if request.departs_from(&client.app.core.tasks.queries.get(id).await?, start.output.parts(), is_trusted) {
+    if request.departs_from(
+        &client.app.core.tasks.queries.get(id).await?,
+        start.output.parts(),
+        is_trusted,
+    ) {
         // A new task would lack the results, since an end user's context keeps only text.
         if !is_trusted {
             let message = "must repeat the earlier messages unchanged, followed by the tool calls and their \
@@ -146,6 +185,8 @@ async fn answer(client: &Client, request: &Request, id: TaskId) -> Result<(Start
              latest response",
         ));
     }
-    let answered = client.answer(id, answers, Some((OPENAI, &request.options))).await?;
+    let answered = client
+        .answer(id, answers, Some((OPENAI, &request.options)))
+        .await?;
     Ok((Start { answered, ..start }, after_seq))
 }

@@ -44,25 +44,38 @@ pub async fn create(
 ) -> Result<Response, Refused> {
     let body = Box::pin(client.read_with_files(body)).await?;
     let permit = client.store_permit(Some(body.len())).await?;
-    let mut request = Request::read(&Box::pin(client.resolve_references(client.read(&body)?)).await?)?;
+    let mut request =
+        Request::read(&Box::pin(client.resolve_references(client.read(&body)?)).await?)?;
     Box::pin(client.describe_files(&mut request)).await?;
     let id = Box::pin(enter(&client, &request)).await?;
     let task = client.task(id.task).await?;
     let head = head_of(&client, &task, id).await?;
     if request.is_streamed {
-        let encoder = ResponseEncoder::new(head, None, client.takes_text_back(request.is_background));
+        let encoder =
+            ResponseEncoder::new(head, None, client.takes_text_back(request.is_background));
         let following = Following::new(client, from_first_chunk(id), encoder);
-        return Ok(if request.is_background { following } else { following.cancelling() }.respond());
+        return Ok(if request.is_background {
+            following
+        } else {
+            following.cancelling()
+        }
+        .respond());
     }
     if request.is_background {
         let output = client.start(&task).await?.output;
-        return Ok(json_response(200, whole(&client, head, id, &output).await?.encode()));
+        return Ok(json_response(
+            200,
+            whole(&client, head, id, &output).await?.encode(),
+        ));
     }
     drop((permit, body, request));
     let client = Arc::new(client);
     let waited = async {
-        let following =
-            Following::new(client.clone(), from_first_chunk(id), ResponseEncoder::silent(head.clone()));
+        let following = Following::new(
+            client.clone(),
+            from_first_chunk(id),
+            ResponseEncoder::silent(head.clone()),
+        );
         let output = following.cancelling().wait(hung_up.cancelled()).await?;
         whole(&client, head, id, &output).await
     };
@@ -78,11 +91,22 @@ pub async fn create(
 pub async fn retrieve(
     client: Client,
     Id(id): Id<String>,
-    Params(RetrieveParams { stream, starting_after }): Params<RetrieveParams>,
+    Params(RetrieveParams {
+        stream,
+        starting_after,
+    }): Params<RetrieveParams>,
 ) -> Result<Response, Refused> {
-    let Found { id, task, head, output } = Box::pin(find(&client, &id)).await?;
+    let Found {
+        id,
+        task,
+        head,
+        output,
+    } = Box::pin(find(&client, &id)).await?;
     if stream != Some(true) {
-        return Ok(json_response(200, whole(&client, head, id, &output).await?.encode()));
+        return Ok(json_response(
+            200,
+            whole(&client, head, id, &output).await?.encode(),
+        ));
     }
     client.admit_stream()?;
     if starting_after.is_some() && task.stream_generation() != 0 {
@@ -105,7 +129,12 @@ pub async fn cancel(client: Client, Id(text): Id<String>) -> Result<Response, Re
         client.cancel_if_open(&found.task).await?;
         found = Box::pin(find(&client, &text)).await?;
     }
-    Ok(json_response(200, whole(&client, found.head, found.id, &found.output).await?.encode()))
+    Ok(json_response(
+        200,
+        whole(&client, found.head, found.id, &found.output)
+            .await?
+            .encode(),
+    ))
 }
 
 pub async fn compact(_: Client) -> Result<Response, Refused> {
@@ -118,13 +147,23 @@ impl Client {
     }
 
     fn takes_text_back(&self, is_resumable: bool) -> bool {
-        let header = |name| self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        takes_text_back(header("user-agent"), header("x-stainless-helper-method"), is_resumable)
+        let header = |name| {
+            self.headers
+                .get(name)
+                .and_then(|value| value.to_str().ok())
+                .unwrap_or_default()
+        };
+        takes_text_back(
+            header("user-agent"),
+            header("x-stainless-helper-method"),
+            is_resumable,
+        )
     }
 
     fn has_expired_chunks(&self, task: &Task) -> bool {
         let kept_ms = i64::try_from(self.app.config.stream.retention_ms).unwrap_or(i64::MAX);
-        task.ended_at.is_some_and(|at| self.app.core.environment.now().ms_since(at) >= kept_ms)
+        task.ended_at
+            .is_some_and(|at| self.app.core.environment.now().ms_since(at) >= kept_ms)
     }
 
     /// Only a turn keeps its output beyond its chunks. Another task's response would then seem to have been empty.
@@ -141,7 +180,9 @@ impl Client {
 
     /// Replaces each `item_reference` in a request's body. The items may be as large as a request.
     async fn resolve_references(&self, body: Object) -> Result<Object, Refusal> {
-        let Some(mut references) = References::find(&body)? else { return Ok(body) };
+        let Some(mut references) = References::find(&body)? else {
+            return Ok(body);
+        };
         while let Some((id, not_found)) = references.next_task() {
             let task = match self.task_with_output(id).await {
                 Err(refusal) if refusal.code == ErrorCode::NotFound => return Err(not_found),
@@ -166,8 +207,19 @@ impl Client {
 
     /// Gives each part that names a stored file that file's type and name. A task refuses the files that are passed over.
     async fn describe_files(&self, request: &mut Request) -> Result<(), Refusal> {
-        for (id, part) in request.named_files().into_iter().take(self.app.config.limits.files_per_task_max) {
-            let file = match self.app.core.tasks.files.readable(self.requester(), id, None).await {
+        for (id, part) in request
+            .named_files()
+            .into_iter()
+            .take(self.app.config.limits.files_per_task_max)
+        {
+            let file = match self
+                .app
+                .core
+                .tasks
+                .files
+                .readable(self.requester(), id, None)
+                .await
+            {
                 Err(refusal) if refusal.code == ErrorCode::NotFound => continue,
                 file => file?,
             };
@@ -182,7 +234,10 @@ impl Client {
     /// Makes the first turn of a conversation that the request has not named.
     async fn send_first(&self, target: &Target, turn: TurnRequest) -> Result<Start, Refusal> {
         let environment = &self.app.core.environment;
-        let name = format!("responses-{}", ConversationId::new(environment.now(), environment.id_entropy()));
+        let name = format!(
+            "responses-{}",
+            ConversationId::new(environment.now(), environment.id_entropy())
+        );
         Ok(Box::pin(self.send(target, &name, turn)).await?.0)
     }
 }
@@ -200,7 +255,12 @@ async fn find(client: &Client, id: &str) -> Result<Found, Refusal> {
     let head = head_of(client, &task, id).await?;
     let output = client.start(&task).await?.output;
     if head.exists_in(output.parts()) {
-        Ok(Found { id, task, head, output })
+        Ok(Found {
+            id,
+            task,
+            head,
+            output,
+        })
     } else {
         Err(ErrorCode::NotFound.into())
     }
@@ -212,10 +272,19 @@ async fn head_of(client: &Client, task: &Task, id: ResponseId) -> Result<Head, R
 }
 
 fn from_first_chunk(id: ResponseId) -> Start {
-    Start { task: id.task, output: Output::default(), answered: Vec::new() }
+    Start {
+        task: id.task,
+        output: Output::default(),
+        answered: Vec::new(),
+    }
 }
 
-async fn whole(client: &Client, head: Head, id: ResponseId, output: &Output) -> Result<Object, Refusal> {
+async fn whole(
+    client: &Client,
+    head: Head,
+    id: ResponseId,
+    output: &Output,
+) -> Result<Object, Refusal> {
     let mut encoder = ResponseEncoder::silent(head);
     Box::pin(load_usage(client, id.task, output, &mut encoder)).await?;
     Ok(encoder.whole(output))
@@ -229,26 +298,41 @@ async fn enter(client: &Client, request: &Request) -> Result<ResponseId, Refusal
     }
     if let Some(previous) = request.previous {
         let task = client.task_with_output(previous.task).await;
-        let task =
-            task.map_err(
-                |refusal| if refusal.code == ErrorCode::NotFound { no_such_previous() } else { refusal },
-            )?;
+        let task = task.map_err(|refusal| {
+            if refusal.code == ErrorCode::NotFound {
+                no_such_previous()
+            } else {
+                refusal
+            }
+        })?;
         return Box::pin(follow(client, &target, request, task)).await;
     }
     let Some(name) = &request.conversation else {
         return Box::pin(with_history(client, &target, request)).await;
     };
-    match client.app.core.conversations.current_turn(client.conversation(name, "conversation")?).await? {
+    match client
+        .app
+        .core
+        .conversations
+        .current_turn(client.conversation(name, "conversation")?)
+        .await?
+    {
         Some(turn) => Box::pin(follow(client, &target, request, client.task(turn).await?)).await,
         None => {
             let turn = request.first_turn(client.is_trusted())?;
-            Ok(ResponseId::first(Box::pin(client.send(&target, name, turn)).await?.0.task))
+            Ok(ResponseId::first(
+                Box::pin(client.send(&target, name, turn)).await?.0.task,
+            ))
         }
     }
 }
 
 /// For a request that has all its history.
-async fn with_history(client: &Client, target: &Target, request: &Request) -> Result<ResponseId, Refusal> {
+async fn with_history(
+    client: &Client,
+    target: &Target,
+    request: &Request,
+) -> Result<ResponseId, Refusal> {
     let mut abandoned = None;
     if let Some(id) = request.answered_task() {
         let answered = async {
@@ -259,7 +343,13 @@ async fn with_history(client: &Client, target: &Target, request: &Request) -> Re
                 abandoned = Some(task.clone()).filter(|task| task.questions().next().is_some());
                 return Ok(None);
             };
-            client.answer(id, continuation.answers, Some((RESPONSES, &request.options))).await?;
+            client
+                .answer(
+                    id,
+                    continuation.answers,
+                    Some((RESPONSES, &request.options)),
+                )
+                .await?;
             Ok::<_, Refusal>(continuation.response)
         };
         match Box::pin(answered).await {
@@ -290,30 +380,45 @@ async fn follow(
     task: Task,
 ) -> Result<ResponseId, Refusal> {
     let is_trusted = client.is_trusted();
-    let output = if task.server_parts() > 0 { client.start(&task).await?.output } else { Output::default() };
+    let output = if task.server_parts() > 0 {
+        client.start(&task).await?.output
+    } else {
+        Output::default()
+    };
     let Continuation { answers, response } = request.after(&task, output.parts())?;
     if let Some(response) = response {
-        let options =
-            request.options_for_answers(is_trusted, &client.app.core.tasks.queries.get(task.id).await?);
-        client.answer(task.id, answers, Some((RESPONSES, &options))).await?;
+        let options = request.options_for_answers(
+            is_trusted,
+            &client.app.core.tasks.queries.get(task.id).await?,
+        );
+        client
+            .answer(task.id, answers, Some((RESPONSES, &options)))
+            .await?;
         return Ok(response);
     }
     let name = name_of(client, &task).await?;
     // The results are stored for the history, and the new message takes over.
-    let has_answered = !task.status.is_final() && !client.answer(task.id, answers, None).await?.is_empty();
+    let has_answered =
+        !task.status.is_final() && !client.answer(task.id, answers, None).await?.is_empty();
     let Some(name) = name else {
         let turn = request.later_turn(is_trusted, Some(Box::pin(ended_turn(client, task)).await?));
-        return Ok(ResponseId::first(client.send_first(target, turn).await?.task));
+        return Ok(ResponseId::first(
+            client.send_first(target, turn).await?.task,
+        ));
     };
     let mut turn = request.later_turn(is_trusted, None);
     turn.previous_task_id = request.previous.map(|previous| Some(previous.task));
     turn.if_busy = has_answered.then_some(IfBusy::Interrupt);
-    Ok(ResponseId::first(Box::pin(client.send(target, &name, turn)).await?.0.task))
+    Ok(ResponseId::first(
+        Box::pin(client.send(target, &name, turn)).await?.0.task,
+    ))
 }
 
 /// The name of a task's conversation, if it has one.
 async fn name_of(client: &Client, task: &Task) -> Result<Option<String>, Refusal> {
-    let Some(id) = task.turn_of() else { return Ok(None) };
+    let Some(id) = task.turn_of() else {
+        return Ok(None);
+    };
     let name = client.app.core.conversations.get(id).await?.name;
     // A backend may read its users' tasks, but the name alone would mean a conversation of its own.
     if client.owner.conversation(&name)? != id {
@@ -339,6 +444,12 @@ async fn ended_turn(client: &Client, mut task: Task) -> Result<Turn, Refusal> {
     }
     let parts = client.start(&task).await?.output.parts().to_vec();
     // This goes to the worker and not to a page, so a backend's system messages stay.
-    let task = client.party.requester().shown_task(client.app.core.tasks.queries.get(task.id).await?);
-    Ok(Turn { parts, ..Turn::of(&task) })
+    let task = client
+        .party
+        .requester()
+        .shown_task(client.app.core.tasks.queries.get(task.id).await?);
+    Ok(Turn {
+        parts,
+        ..Turn::of(&task)
+    })
 }

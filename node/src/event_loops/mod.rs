@@ -76,10 +76,22 @@ impl Loops {
             let inbox = Arc::<Inbox>::default();
             let (readiness, wakeups) = (Readiness::new()?, wakeups.clone());
             let (entries, spare) = (Slab::new(), Vec::new());
-            runtime::spawn(Loop { inbox: inbox.clone(), readiness, entries, spare, wakeups }.run());
+            runtime::spawn(
+                Loop {
+                    inbox: inbox.clone(),
+                    readiness,
+                    entries,
+                    spare,
+                    wakeups,
+                }
+                .run(),
+            );
             Ok(inbox)
         };
-        Ok(Self { inboxes: (0..count).map(start).collect::<io::Result<_>>()?, next: AtomicUsize::new(0) })
+        Ok(Self {
+            inboxes: (0..count).map(start).collect::<io::Result<_>>()?,
+            next: AtomicUsize::new(0),
+        })
     }
 
     /// Runs a connection until it ends, and then drops it.
@@ -91,7 +103,9 @@ impl Loops {
 
 impl Drop for Loops {
     fn drop(&mut self) {
-        self.inboxes.iter().for_each(|inbox| inbox.leave(|waiting| waiting.is_closed = true));
+        self.inboxes
+            .iter()
+            .for_each(|inbox| inbox.leave(|waiting| waiting.is_closed = true));
     }
 }
 
@@ -110,7 +124,8 @@ impl Wake for ConnectionWaker {
 
     fn wake_by_ref(self: &Arc<Self>) {
         if !self.is_due.swap(true, Ordering::AcqRel) {
-            self.inbox.leave(|waiting| waiting.woken.push(self.key as usize));
+            self.inbox
+                .leave(|waiting| waiting.woken.push(self.key as usize));
         }
     }
 }
@@ -175,7 +190,11 @@ impl Loop {
         };
         self.wakeups.connection_by_task.inc_by(due.len() as u64);
         self.take_events(&mut due);
-        due.extend(arrived.into_iter().filter_map(|connection| self.insert(connection)));
+        due.extend(
+            arrived
+                .into_iter()
+                .filter_map(|connection| self.insert(connection)),
+        );
         for key in due.drain(..) {
             self.poll_connection(key);
         }
@@ -186,7 +205,9 @@ impl Loop {
     fn take_events(&mut self, due: &mut Vec<usize>) {
         let before = due.len();
         self.readiness.take(|key, change| {
-            let Some(entry) = self.entries.get_mut(key) else { return };
+            let Some(entry) = self.entries.get_mut(key) else {
+                return;
+            };
             if change != Change::Writable {
                 entry.connection.note_readable(change == Change::Ended);
             }
@@ -194,7 +215,9 @@ impl Loop {
                 due.push(key);
             }
         });
-        self.wakeups.connection_by_kernel.inc_by((due.len() - before) as u64);
+        self.wakeups
+            .connection_by_kernel
+            .inc_by((due.len() - before) as u64);
     }
 
     fn insert(&mut self, connection: Box<dyn Driven>) -> Option<usize> {
@@ -215,10 +238,16 @@ impl Loop {
     }
 
     fn poll_connection(&mut self, key: usize) {
-        let Some(Entry { connection, wakeup }) = self.entries.get_mut(key) else { return };
+        let Some(Entry { connection, wakeup }) = self.entries.get_mut(key) else {
+            return;
+        };
         wakeup.is_due.store(false, Ordering::SeqCst);
         let waker = Waker::from(wakeup.clone());
-        let poll = || connection.span().in_scope(|| connection.poll_io(&mut Context::from_waker(&waker)));
+        let poll = || {
+            connection
+                .span()
+                .in_scope(|| connection.poll_io(&mut Context::from_waker(&waker)))
+        };
         match catch_unwind(AssertUnwindSafe(poll)) {
             Ok(Poll::Pending) => return,
             Ok(Poll::Ready(())) => {}
@@ -282,8 +311,14 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut clients = Vec::new();
         for _ in 0..EVENTS_MAX + 50 {
-            clients.push(tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
-            loops.add(Box::new(Echo(listener.accept().await.unwrap().0.into_std().unwrap())));
+            clients.push(
+                tokio::net::TcpStream::connect(listener.local_addr().unwrap())
+                    .await
+                    .unwrap(),
+            );
+            loops.add(Box::new(Echo(
+                listener.accept().await.unwrap().0.into_std().unwrap(),
+            )));
         }
         let mut crashing = clients.remove(0);
         crashing.write_all(b"!").await.unwrap();
@@ -303,9 +338,12 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let talk = async {
             for _ in 0..3 {
-                let mut client =
-                    tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-                loops.add(Box::new(Echo(listener.accept().await.unwrap().0.into_std().unwrap())));
+                let mut client = tokio::net::TcpStream::connect(listener.local_addr().unwrap())
+                    .await
+                    .unwrap();
+                loops.add(Box::new(Echo(
+                    listener.accept().await.unwrap().0.into_std().unwrap(),
+                )));
                 for _ in 0..24 {
                     client.write_all(b"x").await.unwrap();
                     assert_eq!(client.read_u8().await.unwrap(), b'x');
@@ -314,6 +352,8 @@ mod tests {
                 assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
             }
         };
-        tokio::time::timeout(std::time::Duration::from_secs(20), talk).await.unwrap();
+        tokio::time::timeout(std::time::Duration::from_secs(20), talk)
+            .await
+            .unwrap();
     }
 }

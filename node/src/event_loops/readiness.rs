@@ -3,7 +3,10 @@
 //! Connections wait in the loop's own epoll, which costs no memory in the process. Tokio watches that epoll, so a wake-up
 //! passes through both.
 
-#![allow(deprecated, reason = "for types that can close their descriptor early, which an epoll cannot")]
+#![allow(
+    deprecated,
+    reason = "for types that can close their descriptor early, which an epoll cannot"
+)]
 
 use std::io;
 use std::os::fd::RawFd;
@@ -43,11 +46,18 @@ impl Readiness {
 
     /// The descriptor must stay open until [`Self::forget`], or until this is dropped.
     pub fn watch(&mut self, key: usize, descriptor: RawFd) -> io::Result<()> {
-        self.epoll.get_ref().registry().register(&mut SourceFd(&descriptor), Token(key), BOTH)
+        self.epoll
+            .get_ref()
+            .registry()
+            .register(&mut SourceFd(&descriptor), Token(key), BOTH)
     }
 
     pub fn forget(&mut self, descriptor: RawFd) {
-        let _gone = self.epoll.get_ref().registry().deregister(&mut SourceFd(&descriptor));
+        let _gone = self
+            .epoll
+            .get_ref()
+            .registry()
+            .deregister(&mut SourceFd(&descriptor));
     }
 
     /// Ready if [`Self::take`] may have something. Fails only while the runtime shuts down.
@@ -58,16 +68,20 @@ impl Readiness {
     /// Reports each change once.
     pub fn take(&mut self, mut report: impl FnMut(usize, Change)) {
         self.events.clear();
-        let _drained = self.epoll.try_io_mut(tokio::io::Interest::READABLE, |epoll| {
-            epoll.poll(&mut self.events, Some(Duration::ZERO))?;
-            // A list that is not full held all there was, so the loop may sleep without asking again.
-            if self.events.iter().count() < EVENTS_MAX {
-                Err(io::ErrorKind::WouldBlock.into())
-            } else {
-                Ok(())
-            }
-        });
-        self.events.iter().for_each(|event| report(event.token().0, change(event)));
+        let _drained = self
+            .epoll
+            .try_io_mut(tokio::io::Interest::READABLE, |epoll| {
+                epoll.poll(&mut self.events, Some(Duration::ZERO))?;
+                // A list that is not full held all there was, so the loop may sleep without asking again.
+                if self.events.iter().count() < EVENTS_MAX {
+                    Err(io::ErrorKind::WouldBlock.into())
+                } else {
+                    Ok(())
+                }
+            });
+        self.events
+            .iter()
+            .for_each(|event| report(event.token().0, change(event)));
     }
 }
 
@@ -97,8 +111,10 @@ mod tests {
 
     impl Watched {
         async fn new(count: usize) -> Self {
-            let (mut readiness, listener) =
-                (Readiness::new().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+            let (mut readiness, listener) = (
+                Readiness::new().unwrap(),
+                TcpListener::bind("127.0.0.1:0").unwrap(),
+            );
             let pair = |key| {
                 let peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
                 let ours = listener.accept().unwrap().0;
@@ -115,15 +131,20 @@ mod tests {
 
         /// The changes of the next round.
         async fn round(&mut self) -> Vec<(usize, Change)> {
-            std::future::poll_fn(|context| self.readiness.poll(context)).await.unwrap();
+            std::future::poll_fn(|context| self.readiness.poll(context))
+                .await
+                .unwrap();
             let mut changes = Vec::new();
-            self.readiness.take(|key, change| changes.push((key, change)));
+            self.readiness
+                .take(|key, change| changes.push((key, change)));
             changes
         }
 
         async fn expect(&mut self, key: usize, change: Change) {
             let reported = async { while !self.round().await.contains(&(key, change)) {} };
-            tokio::time::timeout(Duration::from_secs(5), reported).await.expect("never reported");
+            tokio::time::timeout(Duration::from_secs(5), reported)
+                .await
+                .expect("never reported");
         }
 
         /// Runs rounds until there are none, and returns their changes. Fails if they do not stop.
@@ -169,6 +190,10 @@ mod tests {
         watched.settle().await;
         watched.readiness.forget(watched.pairs[0].0.as_raw_fd());
         watched.pairs[0].1.write_all(b"x").unwrap();
-        assert!(tokio::time::timeout(Duration::from_millis(50), watched.round()).await.is_err());
+        assert!(
+            tokio::time::timeout(Duration::from_millis(50), watched.round())
+                .await
+                .is_err()
+        );
     }
 }

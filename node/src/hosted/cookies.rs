@@ -15,13 +15,20 @@ const HOST_PREFIX: &str = "__Host-";
 /// Whether a `Cookie` or `Set-Cookie` entry has a name reserved for the server.
 pub fn is_own_cookie(cookie: &str) -> bool {
     // Browsers send a nameless cookie as its bare value.
-    let cookie = cookie.trim_start_matches([' ', '\t', '=']).to_ascii_lowercase();
-    cookie.trim_start_matches("__host-").trim_start_matches("__secure-").starts_with("muster_")
+    let cookie = cookie
+        .trim_start_matches([' ', '\t', '='])
+        .to_ascii_lowercase();
+    cookie
+        .trim_start_matches("__host-")
+        .trim_start_matches("__secure-")
+        .starts_with("muster_")
 }
 
 /// A cookie from a browser, under the name that hosted code gave it.
 pub fn as_set(cookie: &str) -> Cow<'_, str> {
-    cookie.strip_prefix(HOST_STAND_IN).map_or(cookie.into(), |rest| format!("{HOST_PREFIX}{rest}").into())
+    cookie
+        .strip_prefix(HOST_STAND_IN)
+        .map_or(cookie.into(), |rest| format!("{HOST_PREFIX}{rest}").into())
 }
 
 fn name_of(pair: &str) -> &str {
@@ -63,7 +70,10 @@ impl Jar<'_> {
                     let at = |class: &str| format!("{cookie}; Path={PREFIX}{class}");
                     own.push(at(self.class));
                     copies.extend(
-                        self.classes.iter().filter(|class| *class != self.class).map(|class| at(class)),
+                        self.classes
+                            .iter()
+                            .filter(|class| *class != self.class)
+                            .map(|class| at(class)),
                     );
                 }
                 Some(path) => own.extend(self.owns(path).then(|| format!("{cookie}; Path={path}"))),
@@ -78,7 +88,9 @@ impl Jar<'_> {
     }
 
     fn owns(&self, path: &str) -> bool {
-        let class = path.strip_prefix(PREFIX).and_then(|rest| names::class(rest.split('/').next()?));
+        let class = path
+            .strip_prefix(PREFIX)
+            .and_then(|rest| names::class(rest.split('/').next()?));
         class.is_some_and(|class| self.classes.contains(&class))
     }
 }
@@ -86,7 +98,10 @@ impl Jar<'_> {
 /// As in browsers, the last `Max-Age` counts, and `Expires` only without one.
 fn is_removal(cookie: &str) -> bool {
     let last = |name: &str| {
-        let attributes = cookie.split(';').skip(1).filter_map(|part| part.split_once('='));
+        let attributes = cookie
+            .split(';')
+            .skip(1)
+            .filter_map(|part| part.split_once('='));
         attributes
             .filter(|(known, _)| known.trim().eq_ignore_ascii_case(name))
             .last()
@@ -94,9 +109,8 @@ fn is_removal(cookie: &str) -> bool {
     };
     match last("max-age") {
         Some(age) => age == "0",
-        None => {
-            last("expires").is_some_and(|date| date.eq_ignore_ascii_case("Thu, 01 Jan 1970 00:00:00 GMT"))
-        }
+        None => last("expires")
+            .is_some_and(|date| date.eq_ignore_ascii_case("Thu, 01 Jan 1970 00:00:00 GMT")),
     }
 }
 
@@ -104,13 +118,16 @@ fn is_removal(cookie: &str) -> bool {
 fn without_path(header: &str) -> (String, Option<&str>) {
     let mut parts = header.split(';').map(str::trim);
     let pair = parts.next().unwrap_or_default();
-    let mut cookie =
-        pair.strip_prefix(HOST_PREFIX).map_or(pair.to_owned(), |rest| format!("{HOST_STAND_IN}{rest}"));
+    let mut cookie = pair
+        .strip_prefix(HOST_PREFIX)
+        .map_or(pair.to_owned(), |rest| format!("{HOST_STAND_IN}{rest}"));
     let mut path = None;
     for attribute in parts.filter(|attribute| !attribute.is_empty()) {
         if name_of(attribute).eq_ignore_ascii_case("path") {
-            path =
-                attribute.split_once('=').map(|(_, path)| path.trim()).filter(|path| path.starts_with('/'));
+            path = attribute
+                .split_once('=')
+                .map(|(_, path)| path.trim())
+                .filter(|path| path.starts_with('/'));
         } else {
             cookie.extend(["; ", attribute]);
         }
@@ -125,15 +142,26 @@ mod tests {
     fn confine(sent: &[&str], headers: &[&str]) -> Vec<String> {
         let headers: Vec<String> = headers.iter().map(|header| (*header).to_owned()).collect();
         let classes = ["bank".into(), "login".into()];
-        Jar { class: "bank", classes: &classes, sent: sent.to_vec(), bytes_max: 200 }.confine(&headers)
+        Jar {
+            class: "bank",
+            classes: &classes,
+            sent: sent.to_vec(),
+            bytes_max: 200,
+        }
+        .confine(&headers)
     }
 
     #[test]
     fn a_cookie_reaches_its_owners_classes_and_no_other_path() {
-        let both = ["a=1; HttpOnly; Path=/agents/bank", "a=1; HttpOnly; Path=/agents/login"];
-        for wide in
-            ["a=1; Path=/; HttpOnly", "a=1;HttpOnly; path = /agents", "a=1; Path=/x; HttpOnly; PATH=/agents/"]
-        {
+        let both = [
+            "a=1; HttpOnly; Path=/agents/bank",
+            "a=1; HttpOnly; Path=/agents/login",
+        ];
+        for wide in [
+            "a=1; Path=/; HttpOnly",
+            "a=1;HttpOnly; path = /agents",
+            "a=1; Path=/x; HttpOnly; PATH=/agents/",
+        ] {
             assert_eq!(confine(&[], &[wide]), both, "{wide}");
         }
         assert_eq!(
@@ -141,7 +169,15 @@ mod tests {
             ["a=1; Path=/agents/login/x", "b=2"]
         );
         assert!(
-            confine(&[], &["a=1; Path=/console", "a=1; Path=/agents/shop", "muster_session=1"]).is_empty()
+            confine(
+                &[],
+                &[
+                    "a=1; Path=/console",
+                    "a=1; Path=/agents/shop",
+                    "muster_session=1"
+                ]
+            )
+            .is_empty()
         );
         assert_eq!(
             confine(&[], &["__Host-a=1; Secure; Path=/"])[0],
@@ -153,6 +189,9 @@ mod tests {
     #[test]
     fn a_full_jar_takes_replacements_and_removals_only() {
         let large = |name: &str| format!("{name}={}", "x".repeat(120));
-        assert_eq!(confine(&[&large("a")], &[&large("b"), &large("a"), "c="]), [large("a"), "c=".to_owned()]);
+        assert_eq!(
+            confine(&[&large("a")], &[&large("b"), &large("a"), "c="]),
+            [large("a"), "c=".to_owned()]
+        );
     }
 }

@@ -15,20 +15,29 @@ use crate::http::credentials::{presented_secret, reveals};
 use crate::http::forwarded;
 
 fn pairs(head: &Parts) -> impl Iterator<Item = &str> {
-    head.uri.query().into_iter().flat_map(|query| query.split('&'))
+    head.uri
+        .query()
+        .into_iter()
+        .flat_map(|query| query.split('&'))
 }
 
 /// Reads one query parameter. The rest of the query belongs to hosted code and is not validated.
 pub fn parameter<'a>(head: &'a Parts, name: &str) -> Option<Cow<'a, str>> {
     let value = pairs(head).find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
     // Form encoding writes a space as +.
-    Some(percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned().into())
+    Some(
+        percent_decode_str(&value.replace('+', " "))
+            .decode_utf8_lossy()
+            .into_owned()
+            .into(),
+    )
 }
 
 /// The client's credential, from a header or the query: browsers cannot set headers on a WebSocket.
 pub fn secret(head: &Parts) -> Option<Secret> {
-    let in_query =
-        ["token", "api_key"].into_iter().filter_map(|name| Secret::presented(&parameter(head, name)?));
+    let in_query = ["token", "api_key"]
+        .into_iter()
+        .filter_map(|name| Secret::presented(&parameter(head, name)?));
     // Prefer one in Muster's format: the others may be the hosted code's own tokens.
     presented_secret(&head.headers)
         .into_iter()
@@ -38,10 +47,17 @@ pub fn secret(head: &Parts) -> Option<Secret> {
 
 /// The absolute URL that the client requested.
 pub fn url(app: &App, head: &Parts) -> String {
-    let is_secure = app.config.http.tls_certificate.is_some() || forwarded::is_secure(&head.headers);
+    let is_secure =
+        app.config.http.tls_certificate.is_some() || forwarded::is_secure(&head.headers);
     let host = forwarded::host(&head.headers, &head.uri);
-    let query = pairs(head).filter(|pair| !reveals(app, pair)).collect::<Vec<_>>().join("&");
-    let (scheme, mark) = (if is_secure { "https" } else { "http" }, if query.is_empty() { "" } else { "?" });
+    let query = pairs(head)
+        .filter(|pair| !reveals(app, pair))
+        .collect::<Vec<_>>()
+        .join("&");
+    let (scheme, mark) = (
+        if is_secure { "https" } else { "http" },
+        if query.is_empty() { "" } else { "?" },
+    );
     format!("{scheme}://{host}{}{mark}{query}", head.uri.path())
 }
 

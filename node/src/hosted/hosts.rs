@@ -37,30 +37,46 @@ pub async fn connect(app: Arc<App>, mut request: Request<Incoming>, peer: Peer) 
         Ok(place) => place,
         Err(refusal) => return refused(&refusal),
     };
-    let mut response =
-        open_for(&app, &mut request, peer, async move |sink| Line::start(&hosted, identity, place, sink));
+    let mut response = open_for(&app, &mut request, peer, async move |sink| {
+        Line::start(&hosted, identity, place, sink)
+    });
     if request.headers().contains_key(SEC_WEBSOCKET_PROTOCOL) {
-        response.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(SUBPROTOCOL));
+        response.headers_mut().insert(
+            SEC_WEBSOCKET_PROTOCOL,
+            HeaderValue::from_static(SUBPROTOCOL),
+        );
     }
     response
 }
 
 async fn identify(app: &App, headers: &HeaderMap, from: IpAddr) -> Result<Identity, Refusal> {
-    let Caller { principal, agent, .. } =
-        app.auth.caller(presented_secret(headers).as_ref(), None, from).await?;
-    let agent =
-        agent.filter(|_| principal.scopes.allows(Scope::Connect) && principal.scopes.allows(Scope::Write));
+    let Caller {
+        principal, agent, ..
+    } = app
+        .auth
+        .caller(presented_secret(headers).as_ref(), None, from)
+        .await?;
+    let agent = agent.filter(|_| {
+        principal.scopes.allows(Scope::Connect) && principal.scopes.allows(Scope::Write)
+    });
     let agent = agent.ok_or_else(|| {
         Refusal::saying(
             ErrorCode::Forbidden,
             "to run hosted agents, use an agent key that has the scopes `connect` and `write`",
         )
     })?;
-    if agent.owner.is_none() && !is_local(from, headers) && app.config.agents.hosts != WhoHosts::Everybody {
+    if agent.owner.is_none()
+        && !is_local(from, headers)
+        && app.config.agents.hosts != WhoHosts::Everybody
+    {
         let why = "this key cannot run hosted agents, because its agent was registered without an owner. \
                    Use the key of an agent that a user owns. Alternatively, ask the operator to set \
                    `agents.hosts` to `everybody`";
         return Err(Refusal::saying(ErrorCode::Forbidden, why));
     }
-    Ok(Identity { principal, agent: agent.id, user: agent.owner })
+    Ok(Identity {
+        principal,
+        agent: agent.id,
+        user: agent.owner,
+    })
 }

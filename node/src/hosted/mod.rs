@@ -41,15 +41,20 @@ use crate::http::routes::Routes;
 use crate::http::upgrade::{check_opening, open_for, text};
 
 const PREFIX: &str = "/agents/";
-const NEEDS_OWNER: &str =
-    "only this hosted agent's owner has access. Use the owner's user token, or one of the owner's agent keys";
+const NEEDS_OWNER: &str = "only this hosted agent's owner has access. Use the owner's user token, or one of the owner's agent keys";
 
 pub fn routes(routes: Routes) -> Routes {
     routes
         .area("host", Needs::SOCKET)
         .raw(hosts::PATH, hosts::connect)
         // The duration depends on hosted code.
-        .area("hosted", Needs { duration: Duration::Long, ..Needs::PLAIN })
+        .area(
+            "hosted",
+            Needs {
+                duration: Duration::Long,
+                ..Needs::PLAIN
+            },
+        )
         .raw(PREFIX, serve)
         .raw("/agents/{*rest}", serve)
 }
@@ -65,8 +70,17 @@ pub fn serves(path: &str) -> bool {
 fn key_of(path: &str) -> Option<Key> {
     let mut parts = path.strip_prefix(PREFIX)?.split('/');
     // Clients do not escape a literal %, so a name that does not decode to UTF-8 is used verbatim.
-    let mut next = || parts.next().map(|part| percent_decode_str(part).decode_utf8().unwrap_or(part.into()));
-    Some(Key { class: names::class(&next()?)?, name: names::instance(&next()?)? })
+    let mut next = || {
+        parts.next().map(|part| {
+            percent_decode_str(part)
+                .decode_utf8()
+                .unwrap_or(part.into())
+        })
+    };
+    Some(Key {
+        class: names::class(&next()?)?,
+        name: names::instance(&next()?)?,
+    })
 }
 
 pub async fn serve(app: Arc<App>, request: Request<Incoming>, peer: Peer) -> Response<Body> {
@@ -79,7 +93,11 @@ pub async fn serve(app: Arc<App>, request: Request<Incoming>, peer: Peer) -> Res
         return text(StatusCode::NOT_FOUND, rules);
     };
     // Some clients offer to upgrade any request, to HTTP/2.
-    if request.headers().get(UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket")) {
+    if request
+        .headers()
+        .get(UPGRADE)
+        .is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"))
+    {
         connect(&app, request, peer, key).await
     } else {
         requests::serve(&app, request, &peer, &key).await
@@ -106,13 +124,26 @@ fn refused(app: &App, refusal: Refusal) -> Response<Body> {
 }
 
 /// Authorizes a client. Returns its principal if the class requires authentication.
-async fn admit(app: &App, head: &Parts, key: &Key, from: IpAddr) -> Result<Option<Principal>, Denial> {
+async fn admit(
+    app: &App,
+    head: &Parts,
+    key: &Key,
+    from: IpAddr,
+) -> Result<Option<Principal>, Denial> {
     let hosted = &app.hosted;
-    let class = hosted.classes.get(&key.class).await.map_err(Refusal::from)?.ok_or(Denial::UnknownClass)?;
+    let class = hosted
+        .classes
+        .get(&key.class)
+        .await
+        .map_err(Refusal::from)?
+        .ok_or(Denial::UnknownClass)?;
     let secret = forwarding::secret(head);
     let access = hosted.offers.access(&class);
     if access != Access::Anyone {
-        let caller = app.auth.caller(Some(&secret.ok_or(Denial::NoCredential)?), None, from).await?;
+        let caller = app
+            .auth
+            .caller(Some(&secret.ok_or(Denial::NoCredential)?), None, from)
+            .await?;
         if !owns(&caller, &class) {
             if access == Access::Owner {
                 return Err(Denial::NotOwner);
@@ -139,23 +170,40 @@ async fn admit(app: &App, head: &Parts, key: &Key, from: IpAddr) -> Result<Optio
 
 /// Whether the caller is the class's owner or one of the owner's agents.
 fn owns(caller: &auth::Caller, class: &AgentClass) -> bool {
-    let user = caller.principal.user.or(caller.agent.as_ref().and_then(|agent| agent.owner));
-    let ids = [user.map(|id| *id.as_bytes()), caller.principal.agent.map(|id| *id.as_bytes())];
+    let user = caller
+        .principal
+        .user
+        .or(caller.agent.as_ref().and_then(|agent| agent.owner));
+    let ids = [
+        user.map(|id| *id.as_bytes()),
+        caller.principal.agent.map(|id| *id.as_bytes()),
+    ];
     ids.contains(&Some(class.owner))
 }
 
 async fn sizes(app: &App) -> Sizes {
-    app.hosted.sizes().await.ok().flatten().unwrap_or(Sizes::OF_OLDER_NODES)
+    app.hosted
+        .sizes()
+        .await
+        .ok()
+        .flatten()
+        .unwrap_or(Sizes::OF_OLDER_NODES)
 }
 
 fn caller(principal: &Principal) -> Box<Caller> {
-    Box::new(Caller { agent_id: principal.agent, user_id: principal.user, scopes: principal.scopes.list() })
+    Box::new(Caller {
+        agent_id: principal.agent,
+        user_id: principal.user,
+        scopes: principal.scopes.list(),
+    })
 }
 
 async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<NewClient, Denial> {
     // A raw class speaks the SDK's protocol itself, if at all.
     let is_raw = || app.hosted.offers.is_raw(&key.class);
-    if parameter(head, "__agents_transport").is_some_and(|transport| transport == "capnweb") && !is_raw() {
+    if parameter(head, "__agents_transport").is_some_and(|transport| transport == "capnweb")
+        && !is_raw()
+    {
         return Err(Denial::Unsupported(
             "the `capnweb` transport is not supported. Remove the `transport` option from the client",
         ));
@@ -193,7 +241,12 @@ async fn newcomer(app: &App, head: &Parts, key: Key, from: IpAddr) -> Result<New
     })
 }
 
-async fn connect(app: &Arc<App>, request: Request<Incoming>, peer: Peer, key: Key) -> Response<Body> {
+async fn connect(
+    app: &Arc<App>,
+    request: Request<Incoming>,
+    peer: Peer,
+    key: Key,
+) -> Response<Body> {
     let from = match check_opening(app, &request, &peer) {
         Ok(from) => from,
         Err(response) => return *response,
@@ -217,12 +270,15 @@ async fn connect(app: &Arc<App>, request: Request<Incoming>, peer: Peer, key: Ke
         Ok(newcomer) => open_for(&app.clone(), &mut request, peer, async move |sink| {
             Client::start(&app.hosted, newcomer, sink)
         }),
-        Err((code, why)) => {
-            open_for(&app, &mut request, peer, async move |sink| RejectedSocket::new(sink, code, why))
-        }
+        Err((code, why)) => open_for(&app, &mut request, peer, async move |sink| {
+            RejectedSocket::new(sink, code, why)
+        }),
     };
     // Browsers fail the handshake unless one of the offered subprotocols is selected.
-    let offered = request.headers().get(SEC_WEBSOCKET_PROTOCOL).and_then(|offered| offered.to_str().ok());
+    let offered = request
+        .headers()
+        .get(SEC_WEBSOCKET_PROTOCOL)
+        .and_then(|offered| offered.to_str().ok());
     if let Some(first) =
         offered.and_then(|offered| HeaderValue::from_str(offered.split(',').next()?.trim()).ok())
     {

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
-use http::header::{CONTENT_SECURITY_POLICY, COOKIE, HeaderName, HeaderValue, RETRY_AFTER, SET_COOKIE};
+use http::header::{
+    CONTENT_SECURITY_POLICY, COOKIE, HeaderName, HeaderValue, RETRY_AFTER, SET_COOKIE,
+};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use hyper::body::{Body as _, Incoming};
@@ -50,7 +52,12 @@ const RESERVED_HEADERS: [&str; 11] = [
 #[derive(Clone, Copy)]
 pub struct MayHaveRun;
 
-pub async fn serve(app: &App, request: Request<Incoming>, peer: &Peer, key: &Key) -> Response<Body> {
+pub async fn serve(
+    app: &App,
+    request: Request<Incoming>,
+    peer: &Peer,
+    key: &Key,
+) -> Response<Body> {
     let (head, body) = request.into_parts();
     let has_body = !body.is_end_stream();
     let from = client_address(peer.address, &head.headers, &app.trusted_proxies);
@@ -65,14 +72,21 @@ pub async fn serve(app: &App, request: Request<Incoming>, peer: &Peer, key: &Key
             denied(app, key, denial)
         }
     };
-    if has_body { incoming::closing(response) } else { response }
+    if has_body {
+        incoming::closing(response)
+    } else {
+        response
+    }
 }
 
 fn denied(app: &App, key: &Key, denial: Denial) -> Response<Body> {
     match denial {
         Denial::UnknownClass => text(
             StatusCode::BAD_REQUEST,
-            format!("no host has registered the agent {}. Check the name, and start its host", key.class),
+            format!(
+                "no host has registered the agent {}. Check the name, and start its host",
+                key.class
+            ),
         ),
         Denial::NoCredential => text(StatusCode::UNAUTHORIZED, NEEDS_CREDENTIAL.into()),
         Denial::NotOwner => text(StatusCode::FORBIDDEN, NEEDS_OWNER.into()),
@@ -81,10 +95,21 @@ fn denied(app: &App, key: &Key, denial: Denial) -> Response<Body> {
     }
 }
 
-async fn authorize(app: &App, head: &Parts, key: &Key, from: IpAddr) -> Result<Option<Principal>, Denial> {
+async fn authorize(
+    app: &App,
+    head: &Parts,
+    key: &Key,
+    from: IpAddr,
+) -> Result<Option<Principal>, Denial> {
     let principal = admit(app, head, key, from).await?;
-    let scope = if head.method.is_safe() { Scope::Read } else { Scope::Write };
-    principal.iter().try_for_each(|principal| principal.require(scope))?;
+    let scope = if head.method.is_safe() {
+        Scope::Read
+    } else {
+        Scope::Write
+    };
+    principal
+        .iter()
+        .try_for_each(|principal| principal.require(scope))?;
     Ok(principal)
 }
 
@@ -107,7 +132,11 @@ async fn ask(
         incoming::abandon(body);
         return Err(too_large());
     }
-    let tenant = principal.as_ref().map_or(Tenant::Anonymous(limit_key(from)), |principal| principal.tenant);
+    let tenant = principal
+        .as_ref()
+        .map_or(Tenant::Anonymous(limit_key(from)), |principal| {
+            principal.tenant
+        });
     let (body, _share) = incoming::read_as_sent(app, body, &peer.small_bodies, tenant).await?;
     if body.len() > most {
         return Err(too_large());
@@ -122,13 +151,19 @@ async fn ask(
     };
     drop(body);
     let lifetime = principal.map(|principal| app.core.connections.working(&principal, "hosted"));
-    let asked = app.hosted.requests.send(key, Event::Request(Box::new(asked)).into());
-    let mut answering =
-        while_allowed(lifetime.as_ref(), Box::pin(asked)).await.ok_or(ErrorCode::Unauthenticated)?;
+    let asked = app
+        .hosted
+        .requests
+        .send(key, Event::Request(Box::new(asked)).into());
+    let mut answering = while_allowed(lifetime.as_ref(), Box::pin(asked))
+        .await
+        .ok_or(ErrorCode::Unauthenticated)?;
     let mut response = match answering.next().await {
-        Part::Head(answer) if (200..600).contains(&answer.status) => {
-            streamed(confine_cookies(app, head, key, answer).await, answering, lifetime)
-        }
+        Part::Head(answer) if (200..600).contains(&answer.status) => streamed(
+            confine_cookies(app, head, key, answer).await,
+            answering,
+            lifetime,
+        ),
         part => failed(part),
     };
     response.extensions_mut().insert(MayHaveRun);
@@ -136,7 +171,10 @@ async fn ask(
 }
 
 /// Runs a future unless the request's credential ends first.
-async fn while_allowed<T>(lifetime: Option<&Lifetime>, future: impl Future<Output = T>) -> Option<T> {
+async fn while_allowed<T>(
+    lifetime: Option<&Lifetime>,
+    future: impl Future<Output = T>,
+) -> Option<T> {
     match lifetime {
         Some(lifetime) => lifetime.ended().run_until_cancelled(future).await,
         None => Some(future.await),
@@ -160,35 +198,51 @@ fn failed(part: Part) -> Response<Body> {
 }
 
 async fn confine_cookies(app: &App, request: &Parts, key: &Key, mut answer: Head) -> Head {
-    let is_cookie = |(name, _): &mut (String, String)| name.eq_ignore_ascii_case(SET_COOKIE.as_str());
-    let cookies: Vec<String> =
-        answer.headers.extract_if(.., is_cookie).map(|(_, value)| value).take(HEADERS_MAX).collect();
+    let is_cookie =
+        |(name, _): &mut (String, String)| name.eq_ignore_ascii_case(SET_COOKIE.as_str());
+    let cookies: Vec<String> = answer
+        .headers
+        .extract_if(.., is_cookie)
+        .map(|(_, value)| value)
+        .take(HEADERS_MAX)
+        .collect();
     if cookies.is_empty() {
         return answer;
     }
     let of_owner = async {
-        app.hosted.classes.of_owner(app.hosted.classes.get(&key.class).await.ok()??.owner).await.ok()
+        app.hosted
+            .classes
+            .of_owner(app.hosted.classes.get(&key.class).await.ok()??.owner)
+            .await
+            .ok()
     };
     let classes = of_owner.await.unwrap_or_else(|| vec![key.class.clone()]);
-    let sent = request.headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
+    let sent = request
+        .headers
+        .get_all(COOKIE)
+        .iter()
+        .filter_map(|header| header.to_str().ok());
     let jar = Jar {
         class: request.uri.path().split('/').nth(2).unwrap_or_default(),
         classes: &classes,
         sent: sent.flat_map(|header| header.split(';')).collect(),
         bytes_max: app.config.limits.http_head_bytes_max / 4,
     };
-    answer
-        .headers
-        .extend(jar.confine(&cookies).into_iter().map(|cookie| (SET_COOKIE.as_str().to_owned(), cookie)));
+    answer.headers.extend(
+        jar.confine(&cookies)
+            .into_iter()
+            .map(|cookie| (SET_COOKIE.as_str().to_owned(), cookie)),
+    );
     answer
 }
 
 fn streamed(head: Head, answering: Answering, lifetime: Option<Lifetime>) -> Response<Body> {
     let parts = stream::try_unfold((answering, lifetime), async |(mut answering, lifetime)| {
         match while_allowed(lifetime.as_ref(), answering.next()).await {
-            Some(Part::Body(body)) => {
-                Ok(Some((Bytes::copy_from_slice(body.as_bytes()), (answering, lifetime))))
-            }
+            Some(Part::Body(body)) => Ok(Some((
+                Bytes::copy_from_slice(body.as_bytes()),
+                (answering, lifetime),
+            ))),
             Some(Part::End) => Ok(None),
             // Fail the body, so that the client can detect the truncation.
             _ => Err("the agent's response ended unexpectedly"),
@@ -201,7 +255,9 @@ fn streamed(head: Head, answering: Answering, lifetime: Option<Lifetime>) -> Res
     // nginx would otherwise buffer the stream.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     for (name, value) in head.headers.into_iter().take(HEADERS_MAX) {
-        let Ok(name) = HeaderName::try_from(name) else { continue };
+        let Ok(name) = HeaderName::try_from(name) else {
+            continue;
+        };
         if RESERVED_HEADERS.contains(&name.as_str()) {
             continue;
         }

@@ -43,7 +43,14 @@ struct Content {
 impl Content {
     fn new(data: &impl Serialize) -> Self {
         let (data, secret) = revealed::serialize(data);
-        Self { data, secret, pagination: None, revision: None, deprecation: None, beside: BTreeMap::new() }
+        Self {
+            data,
+            secret,
+            pagination: None,
+            revision: None,
+            deprecation: None,
+            beside: BTreeMap::new(),
+        }
     }
 }
 
@@ -109,7 +116,10 @@ impl Answer {
         };
         Ok(Self {
             status: StatusCode::OK,
-            content: Ok(Content { pagination: Some(pagination), ..Content::new(&items) }),
+            content: Ok(Content {
+                pagination: Some(pagination),
+                ..Content::new(&items)
+            }),
             ignored: Vec::new(),
         })
     }
@@ -119,7 +129,14 @@ impl Answer {
         let (total, end) = (all.len(), skipped.saturating_add(limit));
         let next = (total > end).then(|| (end as u128).to_be_bytes());
         all.truncate(end);
-        Self::page(&Page { items: all.split_off(skipped.min(total)), total: total as u64, next }, Json::of)
+        Self::page(
+            &Page {
+                items: all.split_off(skipped.min(total)),
+                total: total as u64,
+                next,
+            },
+            Json::of,
+        )
     }
 
     /// Says which state of a list this is.
@@ -152,18 +169,30 @@ impl Answer {
     /// The envelope's `data`, for callers within the node.
     #[must_use]
     pub fn data(&self) -> serde_json::Value {
-        self.content.as_ref().ok().and_then(|content| content.data.parse().ok()).unwrap_or_default()
+        self.content
+            .as_ref()
+            .ok()
+            .and_then(|content| content.data.parse().ok())
+            .unwrap_or_default()
     }
 
     fn with(status: StatusCode, data: &impl Serialize) -> Handled {
-        Ok(Self { status, content: Ok(Content::new(data)), ignored: Vec::new() })
+        Ok(Self {
+            status,
+            content: Ok(Content::new(data)),
+            ignored: Vec::new(),
+        })
     }
 
     #[must_use]
     pub fn refused(refusal: Refusal) -> Self {
-        let status =
-            StatusCode::from_u16(refusal.code.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        Self { status, content: Err(refusal), ignored: Vec::new() }
+        let status = StatusCode::from_u16(refusal.code.http_status())
+            .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        Self {
+            status,
+            content: Err(refusal),
+            ignored: Vec::new(),
+        }
     }
 
     /// Lists ignored fields, and reports a rejected field under the alias that the client used.
@@ -179,20 +208,29 @@ impl Answer {
 
     /// Applies the ignored parameters that `is_field` accepts to the listed records.
     pub fn filter(&mut self, sent: &RawRequest, is_field: impl Fn(&str) -> bool) {
-        let Ok(content) = self.content.as_mut() else { return };
+        let Ok(content) = self.content.as_mut() else {
+            return;
+        };
         if self.ignored.is_empty() {
             return;
         }
         let filters = ListFilters::of(sent.uri(), |name| {
             self.ignored.iter().any(|ignored| ignored == name) && is_field(name)
         });
-        let Some(mut records) = content.data.parse::<Vec<Json>>().ok().filter(|_| !filters.is_empty()) else {
+        let Some(mut records) = content
+            .data
+            .parse::<Vec<Json>>()
+            .ok()
+            .filter(|_| !filters.is_empty())
+        else {
             return;
         };
         let listed = records.len() as u64;
         records.retain(|record| filters.matches(record));
-        if let Some(pagination) =
-            content.pagination.as_mut().filter(|pagination| pagination.total_count == listed)
+        if let Some(pagination) = content
+            .pagination
+            .as_mut()
+            .filter(|pagination| pagination.total_count == listed)
         {
             pagination.total_count = records.len() as u64;
         }
@@ -221,11 +259,21 @@ impl Answer {
             field: Option<&'a str>,
             details: Json,
         }
-        let retry_after_ms = self.content.as_ref().err().and_then(|refusal| refusal.retry_after_ms);
+        let retry_after_ms = self
+            .content
+            .as_ref()
+            .err()
+            .and_then(|refusal| refusal.retry_after_ms);
         let (content, null) = (self.content.as_ref().ok(), Json::null());
         let pagination = content.and_then(|content| content.pagination.clone());
         let revision = content.and_then(|content| content.revision.as_deref());
-        let meta = Meta { request_id, timestamp: now, pagination, revision, ignored: &self.ignored };
+        let meta = Meta {
+            request_id,
+            timestamp: now,
+            pagination,
+            revision,
+            ignored: &self.ignored,
+        };
         let problem = self.content.as_ref().err().map(|refusal| Problem {
             code: refusal.code.rest_code(),
             message: refusal.sentence(),
@@ -248,26 +296,40 @@ impl Answer {
         if let Err(refusal) = &self.content {
             // For transports that must report the error in another form, such as event streams.
             response.extensions_mut().insert(refusal.clone());
-            response.headers_mut().extend(unsatisfied_range(refusal).map(|range| (CONTENT_RANGE, range)));
+            response
+                .headers_mut()
+                .extend(unsatisfied_range(refusal).map(|range| (CONTENT_RANGE, range)));
         }
         if let Some(secret) = content.and_then(|content| content.secret) {
             response.extensions_mut().insert(secret);
-            response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+            response
+                .headers_mut()
+                .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         }
-        if let Some(deprecation) = self.content.as_ref().ok().and_then(|content| content.deprecation) {
-            for (name, text) in
-                [("deprecation", deprecation.deprecation_header()), ("sunset", deprecation.sunset_header())]
-            {
+        if let Some(deprecation) = self
+            .content
+            .as_ref()
+            .ok()
+            .and_then(|content| content.deprecation)
+        {
+            for (name, text) in [
+                ("deprecation", deprecation.deprecation_header()),
+                ("sunset", deprecation.sunset_header()),
+            ] {
                 if let Ok(value) = HeaderValue::try_from(text) {
                     response.headers_mut().insert(name, value);
                 }
             }
         }
-        response
-            .headers_mut()
-            .insert(CONTENT_TYPE, HeaderValue::from_static("application/json; charset=utf-8"));
+        response.headers_mut().insert(
+            CONTENT_TYPE,
+            HeaderValue::from_static("application/json; charset=utf-8"),
+        );
         if let Some(wait_ms) = retry_after_ms {
-            response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(wait_ms.div_ceil(1_000).max(1)));
+            response.headers_mut().insert(
+                RETRY_AFTER,
+                HeaderValue::from(wait_ms.div_ceil(1_000).max(1)),
+            );
         }
         response
     }

@@ -15,32 +15,51 @@ use serde::de::IgnoredAny;
 /// Supported content encodings.
 const PACKINGS: &str = "gzip, deflate";
 /// Recognised content encodings, including unsupported ones.
-const KNOWN_PACKINGS: [&str; 7] = ["gzip", "x-gzip", "deflate", "br", "zstd", "compress", "x-compress"];
+const KNOWN_PACKINGS: [&str; 7] = [
+    "gzip",
+    "x-gzip",
+    "deflate",
+    "br",
+    "zstd",
+    "compress",
+    "x-compress",
+];
 /// Maximum number of stacked encodings.
 const LAYERS_MAX: usize = 2;
 
 /// Whether the headers say that the body is compressed.
 pub fn claims_packing(headers: &HeaderMap) -> bool {
-    packings(headers)
-        .iter()
-        .any(|packing| KNOWN_PACKINGS.iter().any(|known| packing.eq_ignore_ascii_case(known)))
+    packings(headers).iter().any(|packing| {
+        KNOWN_PACKINGS
+            .iter()
+            .any(|known| packing.eq_ignore_ascii_case(known))
+    })
 }
 
 /// Whether a body needs decompressing.
 pub fn is_packed(headers: &HeaderMap, body: &[u8]) -> bool {
-    packings(headers).last().is_some_and(|packing| !is_plain(packing, body, content_type(headers)))
+    packings(headers)
+        .last()
+        .is_some_and(|packing| !is_plain(packing, body, content_type(headers)))
 }
 
 fn content_type(headers: &HeaderMap) -> Option<&str> {
-    headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok())
+    headers
+        .get(CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok())
 }
 
 /// Whether a body is uncompressed despite its `Content-Encoding`. Clients put charsets and media types there, and
 /// proxies decompress without removing it.
 fn is_plain(packing: &str, body: &[u8], content_type: Option<&str>) -> bool {
     let text = in_utf8(body, content_type);
-    let Ok(text) = std::str::from_utf8(&text) else { return false };
-    if KNOWN_PACKINGS.iter().any(|known| packing.eq_ignore_ascii_case(known)) {
+    let Ok(text) = std::str::from_utf8(&text) else {
+        return false;
+    };
+    if KNOWN_PACKINGS
+        .iter()
+        .any(|known| packing.eq_ignore_ascii_case(known))
+    {
         // Only JSON can be reliably told apart from all of these encodings by its first bytes.
         let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
         text.trim_start().starts_with(['{', '[']) && matches!(values.next(), Some(Ok(_)))
@@ -53,7 +72,9 @@ fn is_plain(packing: &str, body: &[u8], content_type: Option<&str>) -> bool {
 fn packings(headers: &HeaderMap) -> Vec<&str> {
     let values = headers.get_all(CONTENT_ENCODING).iter();
     let names = values.flat_map(|value| value.to_str().unwrap_or("?").split(',').map(str::trim));
-    names.filter(|name| !name.is_empty() && !name.eq_ignore_ascii_case("identity")).collect()
+    names
+        .filter(|name| !name.is_empty() && !name.eq_ignore_ascii_case("identity"))
+        .collect()
 }
 
 /// Decompresses a body, transcodes it to UTF-8 and updates the headers.
@@ -96,8 +117,9 @@ pub fn plain(headers: &mut HeaderMap, mut body: Bytes, bytes_max: usize) -> Resu
 }
 
 fn unread_packing(what: &str) -> Refusal {
-    let message =
-        format!("the body is {what}. Send it uncompressed, or with Content-Encoding: gzip or deflate");
+    let message = format!(
+        "the body is {what}. Send it uncompressed, or with Content-Encoding: gzip or deflate"
+    );
     Refusal::saying(ErrorCode::UnsupportedMediaType, message).with("accepted", PACKINGS)
 }
 
@@ -117,9 +139,11 @@ fn unpack(packing: &str, body: &[u8], bytes_max: usize) -> Result<Vec<u8>, Refus
         };
     }
     let known = KNOWN_PACKINGS.into_iter().find(|name| is(name));
-    Err(unread_packing(&known.map_or("in an unsupported encoding".to_owned(), |name| {
-        format!("encoded with {name}, which is unsupported")
-    })))
+    Err(unread_packing(
+        &known.map_or("in an unsupported encoding".to_owned(), |name| {
+            format!("encoded with {name}, which is unsupported")
+        }),
+    ))
 }
 
 /// Reads at most `bytes_max + 1` bytes, enough to detect an oversized body.
@@ -131,8 +155,9 @@ fn read_within(unpacked: impl Read, packing: &str, bytes_max: usize) -> Result<V
     }
     read.map_err(|_| {
         let packing = packing.to_ascii_lowercase();
-        let message =
-            format!("Content-Encoding is {packing}, but the body is truncated or is not in that encoding");
+        let message = format!(
+            "Content-Encoding is {packing}, but the body is truncated or is not in that encoding"
+        );
         Refusal::saying(ErrorCode::MalformedRequest, message)
     })?;
     Ok(text)
@@ -176,14 +201,20 @@ fn decoded<'a>(encoding: &'static Encoding, text: &'a [u8]) -> Cow<'a, [u8]> {
 
 /// The media type in lower case, without parameters.
 pub fn essence(content_type: Option<&str>) -> String {
-    content_type.and_then(|value| value.split(';').next()).unwrap_or_default().trim().to_ascii_lowercase()
+    content_type
+        .and_then(|value| value.split(';').next())
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase()
 }
 
 /// Whether the content type is missing or means JSON, including aliases that strict parsers reject.
 fn is_json_by_another_name(content_type: Option<&str>) -> bool {
     let essence = essence(content_type);
-    matches!(&*essence, "" | "application/json" | "text/json" | "text/x-json" | "application/x-json")
-        || essence.starts_with("application/") && essence.ends_with("+json")
+    matches!(
+        &*essence,
+        "" | "application/json" | "text/json" | "text/x-json" | "application/x-json"
+    ) || essence.starts_with("application/") && essence.ends_with("+json")
 }
 
 #[cfg(test)]
@@ -208,10 +239,17 @@ mod tests {
                 headers.insert(name, value.parse().unwrap());
             }
         }
-        let body = plain(&mut headers, body.into().into(), 1_000).map_err(|refusal| refusal.code)?;
+        let body =
+            plain(&mut headers, body.into().into(), 1_000).map_err(|refusal| refusal.code)?;
         assert!(!headers.contains_key(CONTENT_ENCODING));
-        let content_type = headers.get(CONTENT_TYPE).map_or("", |value| value.to_str().unwrap()).to_owned();
-        Ok((String::from_utf8(body.to_vec()).unwrap_or_else(|_| "not UTF-8".into()), content_type))
+        let content_type = headers
+            .get(CONTENT_TYPE)
+            .map_or("", |value| value.to_str().unwrap())
+            .to_owned();
+        Ok((
+            String::from_utf8(body.to_vec()).unwrap_or_else(|_| "not UTF-8".into()),
+            content_type,
+        ))
     }
 
     fn gzip(text: &[u8]) -> Vec<u8> {
@@ -226,8 +264,11 @@ mod tests {
         zlib.write_all(TEXT.as_bytes()).unwrap();
         let mut deflate = DeflateEncoder::new(Vec::new(), Compression::fast());
         deflate.write_all(TEXT.as_bytes()).unwrap();
-        let (gzip, zlib, deflate) =
-            (gzip(TEXT.as_bytes()), zlib.finish().unwrap(), deflate.finish().unwrap());
+        let (gzip, zlib, deflate) = (
+            gzip(TEXT.as_bytes()),
+            zlib.finish().unwrap(),
+            deflate.finish().unwrap(),
+        );
         let twice = self::gzip(&gzip);
         for (encoding, body) in [
             ("gzip", gzip.clone()),
@@ -242,10 +283,21 @@ mod tests {
         ] {
             assert_eq!(read(encoding, "", body).unwrap().0, TEXT, "{encoding}");
         }
-        assert_eq!(read("gzip", "", "no JSON"), Err(ErrorCode::MalformedRequest));
-        assert_eq!(read("gzip", "", &gzip[..gzip.len() - 3]), Err(ErrorCode::MalformedRequest), "cut off");
+        assert_eq!(
+            read("gzip", "", "no JSON"),
+            Err(ErrorCode::MalformedRequest)
+        );
+        assert_eq!(
+            read("gzip", "", &gzip[..gzip.len() - 3]),
+            Err(ErrorCode::MalformedRequest),
+            "cut off"
+        );
         for encoding in ["br", "zstd", "rot13", "gzip, gzip, gzip"] {
-            assert_eq!(read(encoding, "", gzip.clone()), Err(ErrorCode::UnsupportedMediaType), "{encoding}");
+            assert_eq!(
+                read(encoding, "", gzip.clone()),
+                Err(ErrorCode::UnsupportedMediaType),
+                "{encoding}"
+            );
         }
         assert_eq!(read("gzip", "", "").unwrap().0, "", "no body is not packed");
     }
@@ -253,26 +305,55 @@ mod tests {
     #[test]
     fn a_plain_body_is_read_whatever_it_is_said_to_be_packed_in() {
         let utf_16: Vec<u8> = TEXT.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        for said in ["UTF-8", "none", "application/json", "gzip", "Deflate", "br", "gzip, gzip, gzip"] {
-            let headers = [(CONTENT_ENCODING, HeaderValue::from_static(said))].into_iter().collect();
+        for said in [
+            "UTF-8",
+            "none",
+            "application/json",
+            "gzip",
+            "Deflate",
+            "br",
+            "gzip, gzip, gzip",
+        ] {
+            let headers = [(CONTENT_ENCODING, HeaderValue::from_static(said))]
+                .into_iter()
+                .collect();
             for body in [TEXT.as_bytes(), &utf_16] {
                 assert_eq!(read(said, "", body).unwrap().0, TEXT, "{said}");
-                assert!(!is_packed(&headers, body), "{said}: it takes no place of those that are unpacked");
+                assert!(
+                    !is_packed(&headers, body),
+                    "{said}: it takes no place of those that are unpacked"
+                );
             }
             let lines = format!("{TEXT}\n{TEXT}\n");
-            assert_eq!(read(said, "application/x-ndjson", &*lines).unwrap().0, lines, "{said}");
+            assert_eq!(
+                read(said, "application/x-ndjson", &*lines).unwrap().0,
+                lines,
+                "{said}"
+            );
         }
-        assert_eq!(read("none", "", "{\"a\":").unwrap().0, "{\"a\":", "whoever reads it says what is wrong");
+        assert_eq!(
+            read("none", "", "{\"a\":").unwrap().0,
+            "{\"a\":",
+            "whoever reads it says what is wrong"
+        );
         for said in ["none", "gzip"] {
-            let headers = [(CONTENT_ENCODING, HeaderValue::from_static(said))].into_iter().collect();
+            let headers = [(CONTENT_ENCODING, HeaderValue::from_static(said))]
+                .into_iter()
+                .collect();
             assert!(is_packed(&headers, &gzip(TEXT.as_bytes())));
         }
     }
 
     #[test]
     fn what_is_too_large_once_unpacked_is_refused_and_not_unpacked_further() {
-        assert_eq!(read("gzip", "", gzip(&[b' '; 1_000])).unwrap().0.len(), 1_000);
-        assert_eq!(read("gzip", "", gzip(&[b' '; 1_001])), Err(ErrorCode::PayloadTooLarge));
+        assert_eq!(
+            read("gzip", "", gzip(&[b' '; 1_000])).unwrap().0.len(),
+            1_000
+        );
+        assert_eq!(
+            read("gzip", "", gzip(&[b' '; 1_001])),
+            Err(ErrorCode::PayloadTooLarge)
+        );
         let mut lies = gzip(&vec![b' '; 1_000_000]);
         let at = lies.len() - 4;
         lies[at..].copy_from_slice(&1_u32.to_le_bytes());
@@ -282,11 +363,25 @@ mod tests {
     #[test]
     fn text_is_utf_8_whatever_it_was_written_in() {
         let utf_16 = |mark: bool, big: bool| -> Vec<u8> {
-            let units = mark.then_some(0xFEFF).into_iter().chain(TEXT.encode_utf16());
-            units.flat_map(|unit| if big { unit.to_be_bytes() } else { unit.to_le_bytes() }).collect()
+            let units = mark
+                .then_some(0xFEFF)
+                .into_iter()
+                .chain(TEXT.encode_utf16());
+            units
+                .flat_map(|unit| {
+                    if big {
+                        unit.to_be_bytes()
+                    } else {
+                        unit.to_le_bytes()
+                    }
+                })
+                .collect()
         };
         for (body, what) in [
-            ([b"\xEF\xBB\xBF", TEXT.as_bytes()].concat(), "UTF-8 with a mark"),
+            (
+                [b"\xEF\xBB\xBF", TEXT.as_bytes()].concat(),
+                "UTF-8 with a mark",
+            ),
             (utf_16(true, false), "UTF-16, little end first"),
             (utf_16(true, true), "UTF-16, big end first"),
             (utf_16(false, false), "the same without a mark"),
@@ -295,21 +390,47 @@ mod tests {
             assert_eq!(read("", "", body).unwrap().0, TEXT, "{what}");
         }
         let latin = b"{\"name\":\"Gr\xFC\xDFe\"}";
-        for charset in ["charset=ISO-8859-1", "Charset=\"windows-1252\"", "boundary=x; CHARSET=latin1"] {
-            let read = read("", &format!("application/json; {charset}"), latin).unwrap().0;
+        for charset in [
+            "charset=ISO-8859-1",
+            "Charset=\"windows-1252\"",
+            "boundary=x; CHARSET=latin1",
+        ] {
+            let read = read("", &format!("application/json; {charset}"), latin)
+                .unwrap()
+                .0;
             assert_eq!(read, "{\"name\":\"Grüße\"}", "{charset}");
         }
-        assert_eq!(read("", "application/json; charset=utf-8", latin).unwrap().0, "not UTF-8");
-        let said_wrong = read("", "application/json; charset=latin1", TEXT).unwrap().0;
+        assert_eq!(
+            read("", "application/json; charset=utf-8", latin)
+                .unwrap()
+                .0,
+            "not UTF-8"
+        );
+        let said_wrong = read("", "application/json; charset=latin1", TEXT)
+            .unwrap()
+            .0;
         assert_eq!(said_wrong, TEXT, "what is UTF-8 is read as that");
     }
 
     #[test]
     fn json_has_one_name_behind() {
-        for sent in ["", "Application/JSON; Charset=UTF-8", "text/json", "application/problem+json"] {
-            assert_eq!(read("", sent, TEXT).unwrap().1, "application/json", "{sent}");
+        for sent in [
+            "",
+            "Application/JSON; Charset=UTF-8",
+            "text/json",
+            "application/problem+json",
+        ] {
+            assert_eq!(
+                read("", sent, TEXT).unwrap().1,
+                "application/json",
+                "{sent}"
+            );
         }
-        for sent in ["text/plain", "application/x-www-form-urlencoded", "application/x-ndjson"] {
+        for sent in [
+            "text/plain",
+            "application/x-www-form-urlencoded",
+            "application/x-ndjson",
+        ] {
             assert_eq!(read("", sent, TEXT).unwrap().1, sent);
         }
     }

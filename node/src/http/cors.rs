@@ -10,7 +10,10 @@ use http::{Method, Request, Response, StatusCode};
 use muster_protocol::wire::phoenix::handshake::OriginPolicy;
 
 pub fn is_preflight<B>(request: &Request<B>) -> bool {
-    request.method() == Method::OPTIONS && request.headers().contains_key("access-control-request-method")
+    request.method() == Method::OPTIONS
+        && request
+            .headers()
+            .contains_key("access-control-request-method")
 }
 
 /// Answers a preflight request, allowing `methods` and all requested headers.
@@ -34,7 +37,9 @@ pub fn allow_origin(policy: &OriginPolicy, origin: Option<&HeaderValue>, headers
     match policy {
         OriginPolicy::Any => {
             // Hosted code may have set this header itself.
-            headers.entry(ACCESS_CONTROL_ALLOW_ORIGIN).or_insert(HeaderValue::from_static("*"));
+            headers
+                .entry(ACCESS_CONTROL_ALLOW_ORIGIN)
+                .or_insert(HeaderValue::from_static("*"));
         }
         OriginPolicy::Only(_) => {
             headers.append(VARY, HeaderValue::from_static("origin"));
@@ -44,13 +49,25 @@ pub fn allow_origin(policy: &OriginPolicy, origin: Option<&HeaderValue>, headers
             headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
         }
     }
-    headers.append(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(EXPOSED));
+    headers.append(
+        ACCESS_CONTROL_EXPOSE_HEADERS,
+        HeaderValue::from_static(EXPOSED),
+    );
 }
 
 /// Lets a page send its cookies, if the operator has listed its origin.
-pub fn allow_credentials(policy: &OriginPolicy, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
-    let Some(Ok(origin)) = origin.map(HeaderValue::to_str) else { return };
+pub fn allow_credentials(
+    policy: &OriginPolicy,
+    origin: Option<&HeaderValue>,
+    headers: &mut HeaderMap,
+) {
+    let Some(Ok(origin)) = origin.map(HeaderValue::to_str) else {
+        return;
+    };
     if matches!(policy, OriginPolicy::Only(_)) && policy.allows(Some(origin)) {
-        headers.insert(ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
+        headers.insert(
+            ACCESS_CONTROL_ALLOW_CREDENTIALS,
+            HeaderValue::from_static("true"),
+        );
     }
 }

@@ -21,8 +21,13 @@ pub fn own_secret(headers: &HeaderMap) -> Option<Secret> {
 pub fn borrowed_secret(headers: &HeaderMap) -> Option<Secret> {
     // Read as UTF-8, because a pasted key may include non-ASCII whitespace.
     let text = |value| std::str::from_utf8(HeaderValue::as_bytes(value)).ok();
-    secret_in(headers, text)
-        .or_else(|| headers.get_all("apikey").iter().filter_map(text).find_map(Secret::presented))
+    secret_in(headers, text).or_else(|| {
+        headers
+            .get_all("apikey")
+            .iter()
+            .filter_map(text)
+            .find_map(Secret::presented)
+    })
 }
 
 fn secret_in<'a>(
@@ -30,8 +35,14 @@ fn secret_in<'a>(
     text: impl Fn(&'a HeaderValue) -> Option<&'a str>,
 ) -> Option<Secret> {
     let texts = |name: &str| headers.get_all(name).into_iter().filter_map(&text);
-    let alone = ["x-api-key", "api-key"].iter().find_map(|name| texts(name).find_map(Secret::presented));
-    alone.or_else(|| texts(AUTHORIZATION.as_str()).filter_map(bearer).find_map(Secret::presented))
+    let alone = ["x-api-key", "api-key"]
+        .iter()
+        .find_map(|name| texts(name).find_map(Secret::presented));
+    alone.or_else(|| {
+        texts(AUTHORIZATION.as_str())
+            .filter_map(bearer)
+            .find_map(Secret::presented)
+    })
 }
 
 /// The bearer token in a header value, stripped of copy-and-paste residue.
@@ -45,7 +56,9 @@ fn bearer(value: &str) -> Option<&str> {
 pub fn shown_bearer(headers: &HeaderMap) -> Option<&str> {
     // Read as UTF-8, because a pasted key may include non-ASCII whitespace.
     let texts = headers.get_all(AUTHORIZATION).into_iter();
-    texts.filter_map(|value| std::str::from_utf8(value.as_bytes()).ok()).find_map(bearer)
+    texts
+        .filter_map(|value| std::str::from_utf8(value.as_bytes()).ok())
+        .find_map(bearer)
 }
 
 /// Whether a text holds a credential of this server.
@@ -55,8 +68,12 @@ pub fn reveals(app: &App, text: &str) -> bool {
     let mut words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
     // The operator's token can be any text. A short one is not filtered, because the filter would be an oracle for
     // guesses that bypass the lockout.
-    let mut values =
-        [Some(&*text), text.split_once([' ', '=']).map(|(_, value)| value)].into_iter().flatten();
+    let mut values = [
+        Some(&*text),
+        text.split_once([' ', '=']).map(|(_, value)| value),
+    ]
+    .into_iter()
+    .flatten();
     words.any(|word| Secret::presented(word).is_some_and(|secret| secret.has_muster_format()))
         || values.any(|value| {
             Secret::presented(value)
@@ -74,7 +91,10 @@ mod tests {
     fn a_right_secret_is_found_whatever_stands_around_it() {
         let shown = |headers: &[(&'static str, &str)]| {
             let headers = headers.iter().map(|(name, value)| {
-                (HeaderName::from_static(name), HeaderValue::from_bytes(value.as_bytes()).unwrap())
+                (
+                    HeaderName::from_static(name),
+                    HeaderValue::from_bytes(value.as_bytes()).unwrap(),
+                )
             });
             presented_secret(&headers.collect())
         };
@@ -87,7 +107,10 @@ mod tests {
             &[("apikey", "ap_x\u{a0}")],
             &[("authorization", "BEARER  ap_x ")],
             &[("authorization", "bearer\tap_x")],
-            &[("authorization", "Basic YTpi"), ("authorization", "Bearer ap_x")],
+            &[
+                ("authorization", "Basic YTpi"),
+                ("authorization", "Bearer ap_x"),
+            ],
             &[("x-api-key", "ap_x"), ("authorization", "Bearer ap_y")],
             &[("apikey", "a gateway's"), ("authorization", "Bearer ap_x")],
             &[("apikey", "a gateway's"), ("api-key", "ap_x")],

@@ -23,7 +23,9 @@ pub struct BoxedHandler(Arc<dyn Fn(Request, Arc<App>) -> Handling + Send + Sync>
 
 /// Hides a handler's type from axum.
 pub fn boxed<T, H: Handler<T, Arc<App>, Future = Handling>>(handler: H) -> BoxedHandler {
-    BoxedHandler(Arc::new(move |request, app| handler.clone().call(request, app)))
+    BoxedHandler(Arc::new(move |request, app| {
+        handler.clone().call(request, app)
+    }))
 }
 
 impl Handler<(), Arc<App>> for BoxedHandler {

@@ -32,7 +32,10 @@ pub struct KeepAlive {
 }
 
 impl KeepAlive {
-    pub const COMMENT: Self = Self { every: Duration::from_secs(15), text: ": keep-alive\n\n" };
+    pub const COMMENT: Self = Self {
+        every: Duration::from_secs(15),
+        text: ": keep-alive\n\n",
+    };
 }
 
 /// How long a cancelled stream waits for its peer to read pending output.
@@ -56,7 +59,10 @@ pub fn respond(
         handed_at_ms: AtomicU64::new(0),
     });
     let sender = Sender {
-        _registered: app.core.connections.register(principal, Arc::<Control>::downgrade(&control)),
+        _registered: app
+            .core
+            .connections
+            .register(principal, Arc::<Control>::downgrade(&control)),
         environment: app.core.environment.clone(),
         events,
         keep_alive,
@@ -89,10 +95,16 @@ impl Sender {
         if self.unsent.is_empty() {
             let next = tokio::time::timeout(self.keep_alive.every, self.events.next());
             let next = self.control.ended.run_until_cancelled(next).await?;
-            self.unsent = next.unwrap_or(Some(Bytes::from_static(self.keep_alive.text.as_bytes())))?;
+            self.unsent =
+                next.unwrap_or(Some(Bytes::from_static(self.keep_alive.text.as_bytes())))?;
         }
-        self.control.handed_at_ms.store(self.environment.monotonic_ms().max(1), Ordering::Relaxed);
-        Some(self.unsent.split_to(whole_events(&self.unsent, PORTION_BYTES)))
+        self.control
+            .handed_at_ms
+            .store(self.environment.monotonic_ms().max(1), Ordering::Relaxed);
+        Some(
+            self.unsent
+                .split_to(whole_events(&self.unsent, PORTION_BYTES)),
+        )
     }
 }
 
@@ -147,8 +159,14 @@ impl Connection for Control {
 
 /// Sets the headers common to all event streams.
 pub fn set_headers(headers: &mut HeaderMap) {
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(event_stream::CONTENT_TYPE));
-    headers.insert(CACHE_CONTROL, HeaderValue::from_static(event_stream::CACHE_CONTROL));
+    headers.insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static(event_stream::CONTENT_TYPE),
+    );
+    headers.insert(
+        CACHE_CONTROL,
+        HeaderValue::from_static(event_stream::CACHE_CONTROL),
+    );
     // A proxy that buffers would hold tokens back.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
 }
@@ -157,7 +175,9 @@ pub fn set_headers(headers: &mut HeaderMap) {
 #[must_use]
 pub fn is_accepted(headers: &HeaderMap) -> bool {
     let names_it = |value: &HeaderValue| {
-        value.to_str().is_ok_and(|value| value.to_ascii_lowercase().contains("text/event-stream"))
+        value
+            .to_str()
+            .is_ok_and(|value| value.to_ascii_lowercase().contains("text/event-stream"))
     };
     headers.get_all(ACCEPT).iter().any(names_it)
 }

@@ -5,49 +5,85 @@ use http::uri::{Authority, Uri};
 
 /// A header's first value. Behind several proxies, that value comes from the proxy that the client spoke to.
 fn first(headers: &HeaderMap, name: &str) -> String {
-    let list = headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    list.split(',').next().unwrap_or_default().trim().to_ascii_lowercase()
+    let list = headers
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default();
+    list.split(',')
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase()
 }
 
 /// What `X-Forwarded-<name>` and the parameter `name` of `Forwarded` say.
 fn told(headers: &HeaderMap, name: &str) -> [String; 2] {
     let standard = first(headers, "forwarded").replace('"', "");
-    let value = standard.split(';').find_map(|part| part.trim().strip_prefix(name)?.strip_prefix('='));
-    [first(headers, &format!("x-forwarded-{name}")), value.unwrap_or_default().to_owned()]
+    let value = standard
+        .split(';')
+        .find_map(|part| part.trim().strip_prefix(name)?.strip_prefix('='));
+    [
+        first(headers, &format!("x-forwarded-{name}")),
+        value.unwrap_or_default().to_owned(),
+    ]
 }
 
 #[must_use]
 pub fn is_secure(headers: &HeaderMap) -> bool {
-    told(headers, "proto").iter().any(|scheme| scheme == "https" || scheme == "wss")
+    told(headers, "proto")
+        .iter()
+        .any(|scheme| scheme == "https" || scheme == "wss")
 }
 
 /// The request's host: from `Host`, or in HTTP/2 from the URI.
 #[must_use]
 pub fn host(headers: &HeaderMap, uri: &Uri) -> Authority {
-    let in_header = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
-    in_header.or_else(|| uri.authority().cloned()).unwrap_or(Authority::from_static("localhost"))
+    let in_header = headers
+        .get(HOST)
+        .and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    in_header
+        .or_else(|| uri.authority().cloned())
+        .unwrap_or(Authority::from_static("localhost"))
 }
 
 /// The host that a proxy has replaced.
 #[must_use]
 pub fn original_host(headers: &HeaderMap) -> Option<Authority> {
-    told(headers, "host").iter().find_map(|host| host.parse().ok())
+    told(headers, "host")
+        .iter()
+        .find_map(|host| host.parse().ok())
 }
 
 /// The path prefix from `X-Forwarded-Prefix`: `/agents` for `/agents/mcp/sse`.
 #[must_use]
 pub fn prefix(headers: &HeaderMap) -> String {
-    let told = headers.get("x-forwarded-prefix").and_then(|prefix| prefix.to_str().ok()).unwrap_or_default();
+    let told = headers
+        .get("x-forwarded-prefix")
+        .and_then(|prefix| prefix.to_str().ok())
+        .unwrap_or_default();
     let prefix = told.trim().trim_end_matches('/');
-    let is_path = prefix.starts_with('/') && !prefix.starts_with("//") && !prefix.contains(['?', '#', '\\']);
-    if is_path { prefix.to_owned() } else { String::new() }
+    let is_path =
+        prefix.starts_with('/') && !prefix.starts_with("//") && !prefix.contains(['?', '#', '\\']);
+    if is_path {
+        prefix.to_owned()
+    } else {
+        String::new()
+    }
 }
 
 /// The server's address as the client has used it, without a slash at its end. Only a trusted proxy may change it.
 #[must_use]
 pub fn base_url(headers: &HeaderMap, uri: &Uri, is_proxied: bool, has_tls: bool) -> String {
-    let trusted = if is_proxied { headers } else { &HeaderMap::new() };
-    let scheme = if has_tls || is_secure(trusted) { "https" } else { "http" };
+    let trusted = if is_proxied {
+        headers
+    } else {
+        &HeaderMap::new()
+    };
+    let scheme = if has_tls || is_secure(trusted) {
+        "https"
+    } else {
+        "http"
+    };
     let host = original_host(trusted).unwrap_or_else(|| host(headers, uri));
     format!("{scheme}://{host}{}", prefix(trusted))
 }

@@ -60,13 +60,18 @@ pub(crate) fn shown_secret(
 ) -> Option<Secret> {
     let called = |name: &str, wanted: &str| {
         let letters = name.bytes().filter(u8::is_ascii_alphanumeric);
-        letters.map(|letter| letter.to_ascii_lowercase()).eq(wanted.bytes())
+        letters
+            .map(|letter| letter.to_ascii_lowercase())
+            .eq(wanted.bytes())
     };
     let parameter = |wanted: &str| {
-        params.iter().filter(|(name, _)| called(name, wanted)).find_map(|(_, value)| match value {
-            Param::Text(text) => Secret::presented(text),
-            Param::Map(_) => None,
-        })
+        params
+            .iter()
+            .filter(|(name, _)| called(name, wanted))
+            .find_map(|(_, value)| match value {
+                Param::Text(text) => Secret::presented(text),
+                Param::Map(_) => None,
+            })
     };
     own_shown(mount, params, token, headers)
         .or_else(|| OTHER_PARAMETERS.into_iter().find_map(parameter))
@@ -101,7 +106,11 @@ pub(crate) async fn connect(
     };
     let principal = app.auth.connecting(shown, choice, address).await?;
     if let Err(refusal) = join_rules::may_connect(mount, &principal) {
-        app.auth.tell(address, Some(principal.credential), "the credential is not valid for this socket");
+        app.auth.tell(
+            address,
+            Some(principal.credential),
+            "the credential is not valid for this socket",
+        );
         return Err(refusal);
     }
     let place = app.place_socket(principal.credential)?;
@@ -140,7 +149,10 @@ pub(crate) fn refused(refusal: &Refusal) -> Response<Body> {
     let mut response = told(status.as_u16(), refusal);
     *response.status_mut() = status;
     if let Some(wait_ms) = refusal.retry_after_ms {
-        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(wait_ms.div_ceil(1_000).max(1)));
+        response.headers_mut().insert(
+            RETRY_AFTER,
+            HeaderValue::from(wait_ms.div_ceil(1_000).max(1)),
+        );
     }
     response
 }
@@ -161,9 +173,21 @@ pub(crate) fn told(status: u16, refusal: &Refusal) -> Response<Body> {
         message: &'a str,
         errors: [Problem<'a>; 1],
     }
-    let (code, message) = (refusal.code, refusal.message.as_deref().unwrap_or(refusal.code.meaning()));
-    let problem = Problem { code: code.rest_code(), message, details: refusal.response() };
-    let body = Json::of(&RejectionBody { status, reason: code.reason(), message, errors: [problem] });
+    let (code, message) = (
+        refusal.code,
+        refusal.message.as_deref().unwrap_or(refusal.code.meaning()),
+    );
+    let problem = Problem {
+        code: code.rest_code(),
+        message,
+        details: refusal.response(),
+    };
+    let body = Json::of(&RejectionBody {
+        status,
+        reason: code.reason(),
+        message,
+        errors: [problem],
+    });
     let mut response = Response::new(Body::from(body.bytes()));
     let json = HeaderValue::from_static("application/json; charset=utf-8");
     response.headers_mut().insert(CONTENT_TYPE, json);
@@ -178,8 +202,14 @@ mod tests {
 
     #[test]
     fn a_credential_is_found_under_every_name_it_has() {
-        let shown =
-            |mount, query: &str| shown_secret(mount, &Params::parse(query).unwrap(), None, &HeaderMap::new());
+        let shown = |mount, query: &str| {
+            shown_secret(
+                mount,
+                &Params::parse(query).unwrap(),
+                None,
+                &HeaderMap::new(),
+            )
+        };
         let key = Secret::presented("ap_x");
         for mount in Mount::ALL {
             for query in [
@@ -195,21 +225,38 @@ mod tests {
             ] {
                 assert_eq!(shown(*mount, query), key, "{mount:?} {query}");
             }
-            for query in ["", "api_key=", "api_key[x]=ap_x", "key=ap_x", "my_token=ap_x"] {
+            for query in [
+                "",
+                "api_key=",
+                "api_key[x]=ap_x",
+                "key=ap_x",
+                "my_token=ap_x",
+            ] {
                 assert_eq!(shown(*mount, query), None, "{mount:?} {query}");
             }
         }
-        assert_eq!(shown(Mount::Main, "token=ap_y&session_token=ap_z&api_key=ap_x"), key);
+        assert_eq!(
+            shown(Mount::Main, "token=ap_y&session_token=ap_z&api_key=ap_x"),
+            key
+        );
         assert_eq!(shown(Mount::User, "token=ap_x&api_key=ap_y"), key);
     }
 
     #[test]
     fn what_an_application_calls_a_token_hides_no_credential() {
         let shown = |mount, query: &str, token, headers: &[(&'static str, &'static str)]| {
-            let headers = headers
-                .iter()
-                .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
-            shown_secret(mount, &Params::parse(query).unwrap(), token, &headers.collect())
+            let headers = headers.iter().map(|(name, value)| {
+                (
+                    HeaderName::from_static(name),
+                    HeaderValue::from_static(value),
+                )
+            });
+            shown_secret(
+                mount,
+                &Params::parse(query).unwrap(),
+                token,
+                &headers.collect(),
+            )
         };
         let key = Secret::presented("ap_x");
         for (mount, names) in [
@@ -220,9 +267,17 @@ mod tests {
         ] {
             for name in names {
                 let query = format!("{name}=of-the-application");
-                assert_eq!(shown(mount, &query, Some("ap_x"), &[]), key, "{mount:?} {query}");
+                assert_eq!(
+                    shown(mount, &query, Some("ap_x"), &[]),
+                    key,
+                    "{mount:?} {query}"
+                );
                 for header in [("x-api-key", "ap_x"), ("authorization", "Bearer ap_x")] {
-                    assert_eq!(shown(mount, &query, None, &[header]), key, "{mount:?} {query} {header:?}");
+                    assert_eq!(
+                        shown(mount, &query, None, &[header]),
+                        key,
+                        "{mount:?} {query} {header:?}"
+                    );
                 }
                 let query = format!("{name}=ap_x");
                 assert_eq!(
@@ -237,7 +292,10 @@ mod tests {
     #[test]
     fn a_refusal_names_its_code_where_clients_look_for_it() {
         let response = refused(&Refusal::saying(ErrorCode::Unauthenticated, "get another"));
-        assert_eq!((response.status(), response.headers().get(RETRY_AFTER)), (StatusCode::FORBIDDEN, None));
+        assert_eq!(
+            (response.status(), response.headers().get(RETRY_AFTER)),
+            (StatusCode::FORBIDDEN, None)
+        );
         let response = refused(&Refusal::rate_limited(1_500));
         assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
         assert_eq!(response.headers()[RETRY_AFTER], "2");

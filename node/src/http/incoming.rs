@@ -55,7 +55,9 @@ pub type Read = (Bytes, Option<Share<Tenant>>);
 
 /// Whether a body is known to be small.
 pub fn is_small(body: &Incoming) -> bool {
-    body.size_hint().upper().is_some_and(|bytes| bytes <= SMALL_BYTES as u64)
+    body.size_hint()
+        .upper()
+        .is_some_and(|bytes| bytes <= SMALL_BYTES as u64)
 }
 
 /// Reads the body, decompressed and in UTF-8. Fails if it is too large, times out or does not match its declared
@@ -68,25 +70,45 @@ pub async fn read(
     tenant: Tenant,
     kind: BodyLimit,
 ) -> Result<Read, Refusal> {
-    let kind = if matches!(tenant, Tenant::Anonymous(_)) { BodyLimit::Whole } else { kind };
-    let (usual, of_state) =
-        (limit!(app.config.limits, http_body_bytes_max), limit!(app.config.limits, turn_state_bytes_max));
-    let limit = if kind == BodyLimit::State && of_state.value > usual.value { of_state } else { usual };
+    let kind = if matches!(tenant, Tenant::Anonymous(_)) {
+        BodyLimit::Whole
+    } else {
+        kind
+    };
+    let (usual, of_state) = (
+        limit!(app.config.limits, http_body_bytes_max),
+        limit!(app.config.limits, turn_state_bytes_max),
+    );
+    let limit = if kind == BodyLimit::State && of_state.value > usual.value {
+        of_state
+    } else {
+        usual
+    };
     let mut collected = Collected::new(limit, kind == BodyLimit::WithHistory);
     let (body, mut share) = collect(app, body, small, tenant, &mut collected).await?;
     if collected.has_lost_history {
         head.extensions.insert(Trimmed);
     }
-    if is_packed(&head.headers, &body) && !share.as_mut().is_some_and(|share| share.resize(limit.value)) {
+    if is_packed(&head.headers, &body)
+        && !share
+            .as_mut()
+            .is_some_and(|share| share.resize(limit.value))
+    {
         // Release the share first: requests that wait while holding shares could deadlock.
         drop(share);
         share = Some(app.admission.large_bytes.take(tenant, limit.value).await?);
     }
     let named = |refusal: Refusal| {
-        if refusal.code == ErrorCode::PayloadTooLarge { refusal.at(&limit) } else { refusal }
+        if refusal.code == ErrorCode::PayloadTooLarge {
+            refusal.at(&limit)
+        } else {
+            refusal
+        }
     };
     let body = plain(&mut head.headers, body, limit.value).map_err(named)?;
-    share.iter_mut().for_each(|share| _ = share.resize(body.len()));
+    share
+        .iter_mut()
+        .for_each(|share| _ = share.resize(body.len()));
     Ok((body, share))
 }
 
@@ -120,8 +142,18 @@ struct Collected {
 
 impl Collected {
     const fn new(limit: Limit, may_trim: bool) -> Self {
-        let received_max = limit.value.saturating_mul(if may_trim { LIMITS_PER_HISTORY } else { 1 });
-        Self { bytes: Vec::new(), trimmer: None, received: 0, has_lost_history: false, limit, received_max }
+        let received_max =
+            limit
+                .value
+                .saturating_mul(if may_trim { LIMITS_PER_HISTORY } else { 1 });
+        Self {
+            bytes: Vec::new(),
+            trimmer: None,
+            received: 0,
+            has_lost_history: false,
+            limit,
+            received_max,
+        }
     }
 
     /// Returns whether the data fits.
@@ -131,15 +163,23 @@ impl Collected {
             self.bytes.extend_from_slice(data);
             return true;
         }
-        let trimmer = self.trimmer.get_or_insert_with(|| Trimmer::new(self.limit.value));
+        let trimmer = self
+            .trimmer
+            .get_or_insert_with(|| Trimmer::new(self.limit.value));
         self.received <= self.received_max
             && trimmer.push(&std::mem::take(&mut self.bytes))
             && trimmer.push(data)
     }
 
     fn take(&mut self) -> Bytes {
-        self.has_lost_history = self.trimmer.as_ref().is_some_and(|trimmer| trimmer.has_lost_history);
-        self.trimmer.take().map_or_else(|| std::mem::take(&mut self.bytes), Trimmer::finish).into()
+        self.has_lost_history = self
+            .trimmer
+            .as_ref()
+            .is_some_and(|trimmer| trimmer.has_lost_history);
+        self.trimmer
+            .take()
+            .map_or_else(|| std::mem::take(&mut self.bytes), Trimmer::finish)
+            .into()
     }
 }
 
@@ -171,7 +211,9 @@ pub fn abandon(mut body: Incoming) {
 
 /// Tells the client not to reuse a connection on which a body may be left unread.
 pub fn closing(mut response: Response<Body>) -> Response<Body> {
-    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    response
+        .headers_mut()
+        .insert(CONNECTION, HeaderValue::from_static("close"));
     response
 }
 
@@ -189,18 +231,29 @@ async fn within_bounds(
     if body.size_hint().lower() > read.received_max as u64 {
         return Err(too_large());
     }
-    let expected = body.size_hint().upper().map_or(limit.value, |bytes| limit.value.min(bytes as usize));
-    let among_small = is_small(body).then(|| connection.try_acquire_many(expected as u32).ok()).flatten();
-    let _among_large =
-        if among_small.is_none() { Some(app.admission.large_bodies.take(tenant, 1).await?) } else { None };
+    let expected = body
+        .size_hint()
+        .upper()
+        .map_or(limit.value, |bytes| limit.value.min(bytes as usize));
+    let among_small = is_small(body)
+        .then(|| connection.try_acquire_many(expected as u32).ok())
+        .flatten();
+    let _among_large = if among_small.is_none() {
+        Some(app.admission.large_bodies.take(tenant, 1).await?)
+    } else {
+        None
+    };
     let allowed = Duration::from_millis(limits.handshake_timeout_ms);
     let late = |_| limit!(limits, handshake_timeout_ms).refusal(ErrorCode::RequestTimeout);
     let now_ms = || app.core.environment.monotonic_ms();
-    let left =
-        |since_ms: u64| allowed.saturating_sub(Duration::from_millis(now_ms().saturating_sub(since_ms)));
+    let left = |since_ms: u64| {
+        allowed.saturating_sub(Duration::from_millis(now_ms().saturating_sub(since_ms)))
+    };
     let (mut share, mut since_ms) = (None, now_ms());
     while let Some(frame) = timeout(left(since_ms), body.frame()).await.map_err(late)? {
-        let Ok(data) = frame.map_err(|_| ErrorCode::MalformedRequest)?.into_data() else { continue };
+        let Ok(data) = frame.map_err(|_| ErrorCode::MalformedRequest)?.into_data() else {
+            continue;
+        };
         let bytes = read.received + data.len();
         if bytes > read.received_max {
             return Err(too_large());
@@ -208,7 +261,8 @@ async fn within_bounds(
         if bytes > SMALL_BYTES && share.is_none() {
             share = Some(app.admission.large_bytes.take(tenant, expected).await?);
             let whole = expected.min(bytes + body.size_hint().lower() as usize);
-            read.bytes.reserve_exact(whole.saturating_sub(read.bytes.len()));
+            read.bytes
+                .reserve_exact(whole.saturating_sub(read.bytes.len()));
             since_ms = now_ms();
         } else if bytes / BYTES_PER_TIMEOUT > read.received / BYTES_PER_TIMEOUT {
             since_ms = now_ms();

@@ -21,9 +21,15 @@ impl ListFilters {
     /// The query's parameters that `is_field` accepts. One without a value filters nothing.
     #[must_use]
     pub fn of(uri: &Uri, is_field: impl Fn(&str) -> bool) -> Self {
-        let pairs =
-            Query::<Vec<(String, String)>>::try_from_uri(uri).map(|query| query.0).unwrap_or_default();
-        Self(pairs.into_iter().filter(|(name, value)| is_field(name) && !value.trim().is_empty()).collect())
+        let pairs = Query::<Vec<(String, String)>>::try_from_uri(uri)
+            .map(|query| query.0)
+            .unwrap_or_default();
+        Self(
+            pairs
+                .into_iter()
+                .filter(|(name, value)| is_field(name) && !value.trim().is_empty())
+                .collect(),
+        )
     }
 
     #[must_use]
@@ -42,10 +48,21 @@ impl ListFilters {
             return true;
         }
         let fields: BTreeMap<String, Json> = record.parse().unwrap_or_default();
-        let value = |name| fields.get(name).and_then(|value| value.parse().ok()).unwrap_or_default();
-        let wanted_for =
-            |name| self.0.iter().filter(move |(field, _)| field == name).map(|(_, wanted)| wanted.trim());
-        self.0.iter().all(|(name, _)| wanted_for(name).any(|wanted| is_or_holds(&value(name), wanted)))
+        let value = |name| {
+            fields
+                .get(name)
+                .and_then(|value| value.parse().ok())
+                .unwrap_or_default()
+        };
+        let wanted_for = |name| {
+            self.0
+                .iter()
+                .filter(move |(field, _)| field == name)
+                .map(|(_, wanted)| wanted.trim())
+        };
+        self.0
+            .iter()
+            .all(|(name, _)| wanted_for(name).any(|wanted| is_or_holds(&value(name), wanted)))
     }
 }
 
@@ -66,28 +83,47 @@ fn is_or_holds(value: &Value, wanted: &str) -> bool {
 fn is_same_text(text: &str, wanted: &str) -> bool {
     text == wanted
         || text.parse::<AgentId>().is_ok() && text.eq_ignore_ascii_case(wanted)
-        || wanted.contains('.') && Amount::parse(text).is_ok_and(|amount| Amount::parse(wanted) == Ok(amount))
+        || wanted.contains('.')
+            && Amount::parse(text).is_ok_and(|amount| Amount::parse(wanted) == Ok(amount))
 }
 
 /// Reads the fields from the OpenAPI document, so that a new list or field needs no entry anywhere.
 #[must_use]
 pub fn record_fields(document: &Value) -> RecordFields {
     let listed = |operations: &Value| {
-        let answer =
-            resolved(document, operations.pointer("/get/responses/200/content/application~1json/schema")?);
-        Some(properties(document, answer.pointer("/properties/data/items")?))
+        let answer = resolved(
+            document,
+            operations.pointer("/get/responses/200/content/application~1json/schema")?,
+        );
+        Some(properties(
+            document,
+            answer.pointer("/properties/data/items")?,
+        ))
     };
     let paths = document["paths"].as_object().into_iter().flatten();
-    paths.filter_map(|(route, operations)| Some((route.clone(), listed(operations)?))).collect()
+    paths
+        .filter_map(|(route, operations)| Some((route.clone(), listed(operations)?)))
+        .collect()
 }
 
 fn resolved<'a>(document: &'a Value, schema: &'a Value) -> &'a Value {
-    schema["$ref"].as_str().and_then(|name| document.pointer(name.trim_start_matches('#'))).unwrap_or(schema)
+    schema["$ref"]
+        .as_str()
+        .and_then(|name| document.pointer(name.trim_start_matches('#')))
+        .unwrap_or(schema)
 }
 
 fn properties(document: &Value, schema: &Value) -> BTreeSet<String> {
     let schema = resolved(document, schema);
-    let own = schema["properties"].as_object().into_iter().flatten().map(|(name, _)| name.clone());
-    let parts = ["allOf", "oneOf"].into_iter().filter_map(|word| schema[word].as_array()).flatten();
-    own.chain(parts.flat_map(|part| properties(document, part))).collect()
+    let own = schema["properties"]
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(|(name, _)| name.clone());
+    let parts = ["allOf", "oneOf"]
+        .into_iter()
+        .filter_map(|word| schema[word].as_array())
+        .flatten();
+    own.chain(parts.flat_map(|part| properties(document, part)))
+        .collect()
 }

@@ -59,7 +59,14 @@ impl PollRequest {
     /// Forwards the request if another node has the session.
     async fn pass_on(&self, app: &App, request: Passing) -> Option<Answer> {
         let shown = self.claimed.as_ref().map(Secret::hash);
-        forwarding::ask(&app.longpolls, self.token.as_ref()?, self.mount, shown, request).await
+        forwarding::ask(
+            &app.longpolls,
+            self.token.as_ref()?,
+            self.mount,
+            shown,
+            request,
+        )
+        .await
     }
 
     /// Throttles "session gone" responses.
@@ -67,20 +74,36 @@ impl PollRequest {
         let Some(token) = &self.token else { return };
         let mut key = [0; 32];
         key[..16].copy_from_slice(&token.id());
-        let key = self.shown.as_ref().map_or(key, |shown| *shown.hash().as_bytes());
+        let key = self
+            .shown
+            .as_ref()
+            .map_or(key, |shown| *shown.hash().as_bytes());
         app.longpolls.slow_down(key, &app.core.environment).await;
     }
 }
 
 /// Answers a request on a mount's long-poll path.
-pub async fn handle(app: Arc<App>, request: Request<Incoming>, mount: Mount, peer: Peer) -> Response<Body> {
+pub async fn handle(
+    app: Arc<App>,
+    request: Request<Incoming>,
+    mount: Mount,
+    peer: Peer,
+) -> Response<Body> {
     let answered = contained(answer(&app, request, mount, &peer)).await;
-    let mut response = answered.unwrap_or_else(|_panicked| empty(StatusCode::INTERNAL_SERVER_ERROR));
-    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    let mut response =
+        answered.unwrap_or_else(|_panicked| empty(StatusCode::INTERNAL_SERVER_ERROR));
+    response
+        .headers_mut()
+        .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }
 
-async fn answer(app: &Arc<App>, request: Request<Incoming>, mount: Mount, peer: &Peer) -> Response<Body> {
+async fn answer(
+    app: &Arc<App>,
+    request: Request<Incoming>,
+    mount: Mount,
+    peer: &Peer,
+) -> Response<Body> {
     let method = request.method();
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
     if ![Method::GET, Method::POST, Method::OPTIONS].contains(method) {
@@ -99,7 +122,11 @@ async fn answer(app: &Arc<App>, request: Request<Incoming>, mount: Mount, peer: 
     };
     if method == Method::POST {
         let response = post(app, request, &asked, address).await;
-        return if response.status().is_success() { response } else { incoming::closing(response) };
+        return if response.status().is_success() {
+            response
+        } else {
+            incoming::closing(response)
+        };
     }
     get(app, &asked, address).await
 }
@@ -108,12 +135,23 @@ async fn answer(app: &Arc<App>, request: Request<Incoming>, mount: Mount, peer: 
 fn read<B>(request: &Request<B>, mount: Mount) -> Option<PollRequest> {
     let (in_query, rest) = split_query(request.uri().query().unwrap_or_default());
     let params = Params::parse(&rest).ok()?;
-    let text = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
+    let text = |name: &str| {
+        request
+            .headers()
+            .get(name)
+            .and_then(|value| value.to_str().ok())
+    };
     let token = text(TOKEN_HEADER).map_or(in_query, Token::presented);
     let auth_token = text(AUTH_TOKEN_HEADER).filter(|text| !text.is_empty());
     let shown = handshake::shown_secret(mount, &params, auth_token, request.headers());
     let claimed = handshake::own_shown(mount, &params, auth_token, request.headers());
-    Some(PollRequest { mount, params, token, shown, claimed })
+    Some(PollRequest {
+        mount,
+        params,
+        token,
+        shown,
+        claimed,
+    })
 }
 
 /// Fetches messages, or begins a session where there is none.
@@ -140,10 +178,17 @@ async fn open(
     address: IpAddr,
 ) -> Result<Arc<Session>, Box<Response<Body>>> {
     let refuse = |response| Err(Box::new(response));
-    let version =
-        handshake::version(app, &asked.params, address).map_err(|refusal| Box::new(refused(&refusal)))?;
+    let version = handshake::version(app, &asked.params, address)
+        .map_err(|refusal| Box::new(refused(&refusal)))?;
 
-    let connecting = handshake::connect(app, asked.mount, &asked.params, asked.shown.as_ref(), address).await;
+    let connecting = handshake::connect(
+        app,
+        asked.mount,
+        &asked.params,
+        asked.shown.as_ref(),
+        address,
+    )
+    .await;
     let (principal, kept) =
         connecting.map_err(|refusal| Box::new(handshake::not_let_in(refused(&refusal))))?;
     handshake::admit(app, address).map_err(|refusal| Box::new(refused(&refusal)))?;
@@ -155,7 +200,14 @@ async fn open(
     }
     let (core, mount) = (app.core.clone(), asked.mount);
     let opening = Opening {
-        parts: Box::new(move |sink| SocketParts { core, mount, principal, place: kept, version, sink }),
+        parts: Box::new(move |sink| SocketParts {
+            core,
+            mount,
+            principal,
+            place: kept,
+            version,
+            sink,
+        }),
         opened_by: shown.hash(),
         place,
     };
@@ -184,7 +236,9 @@ async fn post(
         return post_elsewhere(app, request, asked, Tenant::Anonymous(limit_key(from))).await;
     };
     // Spawned, so that a disconnect does not cancel it halfway.
-    let taken = app.handlers.spawn(Span::current().instrument(take(app.clone(), session, request)));
+    let taken = app
+        .handlers
+        .spawn(Span::current().instrument(take(app.clone(), session, request)));
     match taken.await {
         Ok(Ok(status)) => outcome(status),
         Ok(Err(status)) => empty(status),
@@ -199,12 +253,27 @@ async fn post_elsewhere(
     asked: &PollRequest,
     tenant: Tenant,
 ) -> Response<Body> {
-    if asked.token.as_ref().is_some_and(|token| token.node().is_some()) {
+    if asked
+        .token
+        .as_ref()
+        .is_some_and(|token| token.node().is_some())
+    {
         let (mut head, body) = request.into_parts();
         let lines = BodyForm::of(header(&head.headers, &CONTENT_TYPE)) == BodyForm::Lines;
-        match read_plain(app, &mut head.headers, body, forwarding::BODY_BYTES_MAX, tenant).await {
+        match read_plain(
+            app,
+            &mut head.headers,
+            body,
+            forwarding::BODY_BYTES_MAX,
+            tenant,
+        )
+        .await
+        {
             Ok((body, _place)) => {
-                let passing = Passing::Post { lines, body: body.into() };
+                let passing = Passing::Post {
+                    lines,
+                    body: body.into(),
+                };
                 if let Some(Answer::Outcome(status)) = asked.pass_on(app, passing).await {
                     return json(Body::from(format!("{{\"status\":{status}}}")));
                 }
@@ -260,12 +329,21 @@ async fn read_plain(
         return Err(StatusCode::PAYLOAD_TOO_LARGE);
     }
     let timeout = Duration::from_millis(app.config.limits.handshake_timeout_ms);
-    let read =
-        tokio::time::timeout(timeout, read_body(&app.longpolls, Limited::new(body, bytes_max), tenant)).await;
+    let read = tokio::time::timeout(
+        timeout,
+        read_body(&app.longpolls, Limited::new(body, bytes_max), tenant),
+    )
+    .await;
     let (body, mut place) = read.map_err(|_elapsed| StatusCode::REQUEST_TIMEOUT)??;
     // The decompressed size is not known yet, so reserve the maximum.
-    let unpacked_max = if is_packed(headers, &body) { bytes_max } else { body.len() };
-    app.longpolls.grow(&mut place, tenant, unpacked_max).map_err(|_full| StatusCode::SERVICE_UNAVAILABLE)?;
+    let unpacked_max = if is_packed(headers, &body) {
+        bytes_max
+    } else {
+        body.len()
+    };
+    app.longpolls
+        .grow(&mut place, tenant, unpacked_max)
+        .map_err(|_full| StatusCode::SERVICE_UNAVAILABLE)?;
     let body = plain(headers, body.into(), bytes_max).map_err(|refusal| match refusal.code {
         ErrorCode::PayloadTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
         _ => StatusCode::BAD_REQUEST,
@@ -283,11 +361,19 @@ async fn read_body(
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| {
             let is_too_long = error.is::<LengthLimitError>();
-            if is_too_long { StatusCode::PAYLOAD_TOO_LARGE } else { StatusCode::BAD_REQUEST }
+            if is_too_long {
+                StatusCode::PAYLOAD_TOO_LARGE
+            } else {
+                StatusCode::BAD_REQUEST
+            }
         })?;
-        let Ok(data) = frame.into_data() else { continue };
+        let Ok(data) = frame.into_data() else {
+            continue;
+        };
         read.extend_from_slice(&data);
-        longpolls.grow(&mut place, tenant, read.len()).map_err(|_full| StatusCode::SERVICE_UNAVAILABLE)?;
+        longpolls
+            .grow(&mut place, tenant, read.len())
+            .map_err(|_full| StatusCode::SERVICE_UNAVAILABLE)?;
     }
     Ok((read, place))
 }

@@ -32,7 +32,8 @@ pub struct Needs {
     pub shortcut: Option<Shortcut>,
 }
 
-type Shortcut = for<'a> fn(&'a Arc<App>, &'a Request<Bytes>, &'a Origin, TaskId) -> BoxFuture<'a, Answer>;
+type Shortcut =
+    for<'a> fn(&'a Arc<App>, &'a Request<Bytes>, &'a Origin, TaskId) -> BoxFuture<'a, Answer>;
 
 /// The credential that names the request's tenant. The handler's extractor requires it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -129,8 +130,15 @@ impl Needs {
         is_probe: false,
         shortcut: None,
     };
-    pub const API: Self = Self { idempotency: Idempotency::Stored, duration: Duration::Short, ..Self::PLAIN };
-    pub const SOCKET: Self = Self { cors: false, ..Self::PLAIN };
+    pub const API: Self = Self {
+        idempotency: Idempotency::Stored,
+        duration: Duration::Short,
+        ..Self::PLAIN
+    };
+    pub const SOCKET: Self = Self {
+        cors: false,
+        ..Self::PLAIN
+    };
 
     #[must_use]
     pub fn of(extensions: &Extensions) -> Self {
@@ -140,9 +148,15 @@ impl Needs {
     /// Never [`Duration::LongWith`].
     #[must_use]
     pub fn duration_of(&self, uri: &Uri) -> Duration {
-        let Duration::LongWith(name) = self.duration else { return self.duration };
+        let Duration::LongWith(name) = self.duration else {
+            return self.duration;
+        };
         let mut parameters = uri.query().unwrap_or_default().split(['&', '=']);
-        if parameters.any(|part| part == name) { Duration::Long } else { Duration::Short }
+        if parameters.any(|part| part == name) {
+            Duration::Long
+        } else {
+            Duration::Short
+        }
     }
 
     #[must_use]

@@ -36,7 +36,10 @@ pub struct Handover(Arc<Mutex<Option<OpenBody>>>);
 
 impl Handover {
     pub fn new(body: Incoming) -> Self {
-        let body = OpenBody { source: Source::Arriving(body), text: Text::Unknown(Vec::new()) };
+        let body = OpenBody {
+            source: Source::Arriving(body),
+            text: Text::Unknown(Vec::new()),
+        };
         Self(Arc::new(Mutex::new(Some(body))))
     }
 
@@ -49,7 +52,10 @@ impl Handover {
 impl OpenBody {
     #[must_use]
     pub fn whole(text: Bytes) -> Self {
-        Self { source: Source::Whole(text), text: Text::AsTheyAre }
+        Self {
+            source: Source::Whole(text),
+            text: Text::AsTheyAre,
+        }
     }
 
     /// Whether the sender has said how much is coming.
@@ -71,8 +77,10 @@ impl OpenBody {
             Source::Arriving(body) => {
                 let message = || Some("the body was cut off".to_owned());
                 let frame = body.frame().await.transpose();
-                let frame = frame
-                    .map_err(|_| Refusal { message: message(), ..ErrorCode::MalformedRequest.into() })?;
+                let frame = frame.map_err(|_| Refusal {
+                    message: message(),
+                    ..ErrorCode::MalformedRequest.into()
+                })?;
                 // Trailers carry no text.
                 frame.map(|frame| frame.into_data().unwrap_or_default())
             }
@@ -93,12 +101,18 @@ impl OpenBody {
                 return Bytes::new();
             }
             bytes = std::mem::take(first).into();
-            let decoder =
-                body::utf16(&bytes).map(|encoding| Box::new(encoding.new_decoder_with_bom_removal()));
+            let decoder = body::utf16(&bytes)
+                .map(|encoding| Box::new(encoding.new_decoder_with_bom_removal()));
             self.text = decoder.map_or(Text::AsTheyAre, Text::Utf16);
         }
-        let Text::Utf16(decoder) = &mut self.text else { return bytes };
-        let mut text = String::with_capacity(decoder.max_utf8_buffer_length(bytes.len()).unwrap_or_default());
+        let Text::Utf16(decoder) = &mut self.text else {
+            return bytes;
+        };
+        let mut text = String::with_capacity(
+            decoder
+                .max_utf8_buffer_length(bytes.len())
+                .unwrap_or_default(),
+        );
         let _all_fits = decoder.decode_to_string(&bytes, &mut text, false);
         text.into()
     }
@@ -106,7 +120,9 @@ impl OpenBody {
 
 impl Drop for OpenBody {
     fn drop(&mut self) {
-        if let Source::Arriving(body) = std::mem::replace(&mut self.source, Source::Whole(Bytes::new())) {
+        if let Source::Arriving(body) =
+            std::mem::replace(&mut self.source, Source::Whole(Bytes::new()))
+        {
             incoming::abandon(body);
         }
     }

@@ -36,7 +36,10 @@ pub struct OpenConnection {
 impl OpenConnection {
     pub fn new(app: Arc<App>, counted: Option<IpAddr>) -> Self {
         app.metrics.connections.inc();
-        Self { app, counted: Mutex::new(counted) }
+        Self {
+            app,
+            counted: Mutex::new(counted),
+        }
     }
 
     /// Refunds this connection to its address's rate limit after failed authentication.

@@ -14,13 +14,16 @@ const PROBES_MAX: usize = 16;
 /// The connections that a limit of open files leaves room for.
 #[must_use]
 pub fn connections_within(open_files_max: u64) -> usize {
-    usize::try_from(open_files_max - SPARE_DESCRIPTORS.min(open_files_max / 2)).unwrap_or(usize::MAX)
+    usize::try_from(open_files_max - SPARE_DESCRIPTORS.min(open_files_max / 2))
+        .unwrap_or(usize::MAX)
 }
 
 /// The setting, or less if this process may not open so many files.
 #[must_use]
 pub fn connections_allowed(connections_max: usize) -> usize {
-    connections_max.min(connections_within(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)))
+    connections_max.min(connections_within(
+        getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
+    ))
 }
 
 pub struct Places {
@@ -62,6 +65,10 @@ impl Places {
         let regular = self.all.try_take(EVERYBODY, 1);
         let is_spare = regular.is_none();
         let among_all = regular.or_else(|| self.for_probes.as_ref()?.try_take(EVERYBODY, 1))?;
-        Some(Slot { _among_all: among_all, _of_address: of_address, is_spare })
+        Some(Slot {
+            _among_all: among_all,
+            _of_address: of_address,
+            is_spare,
+        })
     }
 }

@@ -22,12 +22,18 @@ struct Pace {
 
 impl Pace {
     /// Slow enough for a phone that loses its network for a while.
-    const FRESH: Self = Self { bytes_left: 128 * 1024, time_left: Duration::from_secs(60) };
+    const FRESH: Self = Self {
+        bytes_left: 128 * 1024,
+        time_left: Duration::from_secs(60),
+    };
 
     fn note(&mut self, bytes: usize, waited: Duration) {
         *self = match self.bytes_left.saturating_sub(bytes) {
             0 => Self::FRESH,
-            bytes_left => Self { bytes_left, time_left: self.time_left.saturating_sub(waited) },
+            bytes_left => Self {
+                bytes_left,
+                time_left: self.time_left.saturating_sub(waited),
+            },
         };
     }
 }
@@ -53,21 +59,27 @@ pub struct RawBody {
 impl RawBody {
     #[must_use]
     pub fn new(body: Incoming, environment: Environment) -> Self {
-        Self { environment, size: body.size_hint().exact(), unread: Arc::new(Mutex::new(Unread(Some(body)))) }
+        Self {
+            environment,
+            size: body.size_hint().exact(),
+            unread: Arc::new(Mutex::new(Unread(Some(body)))),
+        }
     }
 
     #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Result<Bytes, Refusal>> {
         let next = |(mut unread, mut pace, environment): (Unread, Pace, Environment)| async move {
-            let Some(body) = &mut unread.0 else { return Ok(None) };
+            let Some(body) = &mut unread.0 else {
+                return Ok(None);
+            };
             // The time that the handler takes between two frames is not the sender's.
             let began_us = environment.monotonic_us();
             let frame = tokio::time::timeout(pace.time_left, body.frame())
                 .await
                 .map_err(|_| ErrorCode::RequestTimeout)?;
-            let frame = frame
-                .transpose()
-                .map_err(|_| Refusal::saying(ErrorCode::MalformedRequest, "the body was cut off"))?;
+            let frame = frame.transpose().map_err(|_| {
+                Refusal::saying(ErrorCode::MalformedRequest, "the body was cut off")
+            })?;
             // Trailers carry no content.
             let bytes = frame.map(|frame| frame.into_data().unwrap_or_default());
             pace.note(

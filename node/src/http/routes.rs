@@ -54,7 +54,11 @@ impl Default for Routes {
 impl Routes {
     /// Sets the name and the needs of the routes that follow.
     pub fn area(self, area: &'static str, needs: Needs) -> Self {
-        Self { area, needs, ..self }
+        Self {
+            area,
+            needs,
+            ..self
+        }
     }
 
     /// Adds handlers that the OpenAPI document lists under their area.
@@ -67,9 +71,18 @@ impl Routes {
         for endpoint in endpoints {
             let path = &endpoint.path;
             for method in endpoint.method_filters() {
-                self.router = self.router.route(path, on(method, endpoint.handler.clone()));
+                self.router = self
+                    .router
+                    .route(path, on(method, endpoint.handler.clone()));
             }
-            self.by_path.insert(path.clone(), Route { name: path.clone().into(), needs, raw: None });
+            self.by_path.insert(
+                path.clone(),
+                Route {
+                    name: path.clone().into(),
+                    needs,
+                    raw: None,
+                },
+            );
             self.documented.push((self.area, endpoint));
         }
         self
@@ -83,16 +96,26 @@ impl Routes {
             let mut operation = (endpoint.operation)();
             operation.tags = Some(vec![(*area).to_owned()]);
             operation.operation_id = operation.operation_id.map(|id| format!("{area}_{id}"));
-            document.paths.add_path_operation(&endpoint.path, endpoint.methods.clone(), operation);
+            document
+                .paths
+                .add_path_operation(&endpoint.path, endpoint.methods.clone(), operation);
             (endpoint.add_schemas)(&mut schemas);
         }
-        document.components.get_or_insert_default().schemas.extend(schemas);
+        document
+            .components
+            .get_or_insert_default()
+            .schemas
+            .extend(schemas);
         document
     }
 
     /// Adds a handler that the OpenAPI document leaves out. Metrics name it after its area.
     pub fn route(self, path: &str, handler: MethodRouter<Arc<App>>) -> Self {
-        Self { router: self.router.route(path, handler), ..self }.insert(path, None)
+        Self {
+            router: self.router.route(path, handler),
+            ..self
+        }
+        .insert(path, None)
     }
 
     /// Like [`Self::route`], for a handler that takes the request unread, for example to upgrade it. Such a handler
@@ -102,16 +125,32 @@ impl Routes {
         path: &str,
         handler: impl Fn(Arc<App>, Request<Incoming>, Peer) -> F + Send + Sync + 'static,
     ) -> Self {
-        self.insert(path, Some(Box::new(move |app, request, peer| Box::pin(handler(app, request, peer)))))
+        self.insert(
+            path,
+            Some(Box::new(move |app, request, peer| {
+                Box::pin(handler(app, request, peer))
+            })),
+        )
     }
 
     /// Gives the unknown paths below a prefix the needs of this area, so that their 404 has its form.
     pub fn unknown_below(self, prefix: &str) -> Self {
-        Self { area: "none", ..self }.insert(&format!("{prefix}/{{*rest}}"), None)
+        Self {
+            area: "none",
+            ..self
+        }
+        .insert(&format!("{prefix}/{{*rest}}"), None)
     }
 
     fn insert(mut self, path: &str, raw: Option<Box<RawHandler>>) -> Self {
-        self.by_path.insert(path.to_owned(), Route { name: self.area.into(), needs: self.needs, raw });
+        self.by_path.insert(
+            path.to_owned(),
+            Route {
+                name: self.area.into(),
+                needs: self.needs,
+                raw,
+            },
+        );
         self
     }
 }

@@ -90,7 +90,10 @@ pub struct RawRequest {
 impl RawRequest {
     #[must_use]
     pub fn of(request: &Request<Bytes>) -> Self {
-        Self { uri: request.uri().clone(), body: request.body().clone() }
+        Self {
+            uri: request.uri().clone(),
+            body: request.body().clone(),
+        }
     }
 
     #[must_use]

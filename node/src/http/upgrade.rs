@@ -7,7 +7,9 @@ use std::sync::Arc;
 use axum::body::Body;
 use bytes::Bytes;
 use fastwebsockets::upgrade::{UpgradeFut, is_upgrade_request, upgrade};
-use http::header::{CACHE_CONTROL, HeaderMap, HeaderName, HeaderValue, ORIGIN, SEC_WEBSOCKET_PROTOCOL};
+use http::header::{
+    CACHE_CONTROL, HeaderMap, HeaderName, HeaderValue, ORIGIN, SEC_WEBSOCKET_PROTOCOL,
+};
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
@@ -70,32 +72,70 @@ pub async fn handle(
     if app.core.is_draining() {
         return refused(&ErrorCode::Draining.into());
     }
-    let Opening { mount, version, principal, place, answer_subprotocol } = opening;
+    let Opening {
+        mount,
+        version,
+        principal,
+        place,
+        answer_subprotocol,
+    } = opening;
     let core = app.core.clone();
     let mut response = open_for(&app, &mut request, peer, async move |sink| {
-        Socket::start(SocketParts { core, mount, principal, place, version, sink })
+        Socket::start(SocketParts {
+            core,
+            mount,
+            principal,
+            place,
+            version,
+            sink,
+        })
     });
-    response
-        .headers_mut()
-        .insert(CACHE_CONTROL, HeaderValue::from_static("max-age=0, private, must-revalidate"));
+    response.headers_mut().insert(
+        CACHE_CONTROL,
+        HeaderValue::from_static("max-age=0, private, must-revalidate"),
+    );
     if answer_subprotocol {
         let phoenix = HeaderValue::from_static(SUBPROTOCOL);
-        response.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, phoenix);
+        response
+            .headers_mut()
+            .insert(SEC_WEBSOCKET_PROTOCOL, phoenix);
     }
     response
 }
 
-async fn open<B>(app: &App, request: &Request<B>, mount: Mount, address: IpAddr) -> Result<Opening, Refusal> {
+async fn open<B>(
+    app: &App,
+    request: &Request<B>,
+    mount: Mount,
+    address: IpAddr,
+) -> Result<Opening, Refusal> {
     let params = Params::parse(request.uri().query().unwrap_or_default())
         .map_err(|error| Refusal::saying(ErrorCode::MalformedRequest, error.to_string()))?;
     check_origin(app, request.headers(), address)?;
     let offered = request.headers().get_all(SEC_WEBSOCKET_PROTOCOL).iter();
-    let subprotocol = subprotocol(offered.filter_map(|value| value.to_str().ok()))
-        .map_err(|error| Refusal::saying(ErrorCode::Forbidden, format!("Sec-WebSocket-Protocol: {error}")))?;
+    let subprotocol =
+        subprotocol(offered.filter_map(|value| value.to_str().ok())).map_err(|error| {
+            Refusal::saying(
+                ErrorCode::Forbidden,
+                format!("Sec-WebSocket-Protocol: {error}"),
+            )
+        })?;
     let version = handshake::version(app, &params, address)?;
-    let shown = handshake::shown_secret(mount, &params, subprotocol.token.as_deref(), request.headers());
-    let (principal, place) = handshake::connect(app, mount, &params, shown.as_ref(), address).await?;
-    Ok(Opening { mount, version, principal, place, answer_subprotocol: subprotocol.answer })
+    let shown = handshake::shown_secret(
+        mount,
+        &params,
+        subprotocol.token.as_deref(),
+        request.headers(),
+    );
+    let (principal, place) =
+        handshake::connect(app, mount, &params, shown.as_ref(), address).await?;
+    Ok(Opening {
+        mount,
+        version,
+        principal,
+        place,
+        answer_subprotocol: subprotocol.answer,
+    })
 }
 
 /// Rejects origins that `http.origins` does not allow.
@@ -112,14 +152,20 @@ pub(crate) fn check_origin(app: &App, headers: &HeaderMap, address: IpAddr) -> R
 
 pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
     // A non-text header matches no pattern.
-    headers.get(name).map(|value| value.to_str().unwrap_or("null"))
+    headers
+        .get(name)
+        .map(|value| value.to_str().unwrap_or("null"))
 }
 
 /// Why a request is not a valid upgrade, using Phoenix's messages where they help.
 pub(crate) fn not_an_upgrade<B>(request: &Request<B>) -> Option<String> {
     let shown = |name: &str| {
-        let values: Vec<_> =
-            request.headers().get_all(name).iter().map(|v| String::from_utf8_lossy(v.as_bytes())).collect();
+        let values: Vec<_> = request
+            .headers()
+            .get_all(name)
+            .iter()
+            .map(|v| String::from_utf8_lossy(v.as_bytes()))
+            .collect();
         format!("{values:?}")
     };
     let has = |name: &str, token: &str| {
@@ -128,13 +174,23 @@ pub(crate) fn not_an_upgrade<B>(request: &Request<B>) -> Option<String> {
             .get_all(name)
             .iter()
             .filter_map(|value| value.to_str().ok())
-            .any(|value| value.split(',').any(|part| part.trim().eq_ignore_ascii_case(token)))
+            .any(|value| {
+                value
+                    .split(',')
+                    .any(|part| part.trim().eq_ignore_ascii_case(token))
+            })
     };
     if !has("connection", "upgrade") {
-        return Some(format!("'connection' header must contain 'upgrade', got {}", shown("connection")));
+        return Some(format!(
+            "'connection' header must contain 'upgrade', got {}",
+            shown("connection")
+        ));
     }
     if !is_upgrade_request(request) {
-        return Some(format!("'upgrade' header must contain 'websocket', got {}", shown("upgrade")));
+        return Some(format!(
+            "'upgrade' header must contain 'websocket', got {}",
+            shown("upgrade")
+        ));
     }
     let key = request.headers().get("sec-websocket-key");
     if key.is_none_or(|key| key.as_bytes().len() != WEBSOCKET_KEY_BYTES) {
@@ -202,12 +258,23 @@ where
     let Ok((response, upgraded)) = upgrade(&mut *request) else {
         return text(StatusCode::BAD_REQUEST, "not a WebSocket handshake".into());
     };
-    let (app, from) = (app.clone(), client_address(peer.address, request.headers(), &app.trusted_proxies));
+    let (app, from) = (
+        app.clone(),
+        client_address(peer.address, request.headers(), &app.trusted_proxies),
+    );
     span::spawn(async move {
-        let Some((io, early)) = take_apart(upgraded).await else { return };
+        let Some((io, early)) = take_apart(upgraded).await else {
+            return;
+        };
         let wire = Sink::new(io, S::sink_limits(&app.config.limits));
         let handler = begin(wire.clone()).await;
-        app.websockets.add(Box::new(Connection::new(handler, wire, &early, (peer.place, peer.open), from)));
+        app.websockets.add(Box::new(Connection::new(
+            handler,
+            wire,
+            &early,
+            (peer.place, peer.open),
+            from,
+        )));
     });
     response.map(|_| Body::empty())
 }
@@ -218,7 +285,9 @@ async fn take_apart(upgraded: UpgradeFut) -> Option<(Io, Bytes)> {
     let (tcp, session, early) = match upgraded.downcast::<TokioIo<WriteTimeoutStream<Stream>>>() {
         Ok(parts) => (parts.io.into_inner().into_inner(), None, parts.read_buf),
         Err(upgraded) => {
-            let parts = upgraded.downcast::<TokioIo<WriteTimeoutStream<TlsStream<Stream>>>>().ok()?;
+            let parts = upgraded
+                .downcast::<TokioIo<WriteTimeoutStream<TlsStream<Stream>>>>()
+                .ok()?;
             let (tcp, session) = parts.io.into_inner().into_inner().into_inner();
             (tcp, Some(session), parts.read_buf)
         }

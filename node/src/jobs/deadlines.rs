@@ -34,14 +34,24 @@ async fn sweep(app: &App) -> Result<(), RunError> {
     );
     let failures = [
         payments.err().map(|error| format!("payments: {error}")),
-        negotiations.err().map(|error| format!("negotiations: {error}")),
-        teams.err().map(|error| format!("teams: {error}")),
-        deal_waits
+        negotiations
             .err()
-            .map(|error| format!("cannot process tasks that wait for negotiations or votes: {error}")),
-        interventions.err().map(|error| format!("interventions: {error}")),
-        schedules.err().map(|refusal| format!("schedules: {}", refusal.sentence())),
+            .map(|error| format!("negotiations: {error}")),
+        teams.err().map(|error| format!("teams: {error}")),
+        deal_waits.err().map(|error| {
+            format!("cannot process tasks that wait for negotiations or votes: {error}")
+        }),
+        interventions
+            .err()
+            .map(|error| format!("interventions: {error}")),
+        schedules
+            .err()
+            .map(|refusal| format!("schedules: {}", refusal.sentence())),
     ];
     let failures: Vec<String> = failures.into_iter().flatten().collect();
-    if failures.is_empty() { Ok(()) } else { Err(failures.join("; ").into()) }
+    if failures.is_empty() {
+        Ok(())
+    } else {
+        Err(failures.join("; ").into())
+    }
 }

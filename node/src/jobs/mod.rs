@@ -133,7 +133,13 @@ fn shared_among_nodes(app: &App) -> usize {
     if app.core.presence.is_first_of_nodes() {
         0
     } else {
-        app.core.cluster.members().borrow().nodes.len().saturating_sub(1)
+        app.core
+            .cluster
+            .members()
+            .borrow()
+            .nodes
+            .len()
+            .saturating_sub(1)
     }
 }
 
@@ -149,12 +155,19 @@ fn unless_first(app: &App) -> usize {
 
 /// A node reports a backlog until a run of its own has found none.
 fn unless_first_or_behind(app: &App, kind: Expiry) -> usize {
-    if app.core.expiry.is_behind(kind) { 0 } else { unless_first(app) }
+    if app.core.expiry.is_behind(kind) {
+        0
+    } else {
+        unless_first(app)
+    }
 }
 
 pub fn start(app: &Arc<App>, stop: &CancellationToken) {
     // Timers that begin together wake an idle node together, and the wake-ups are most of what it costs.
-    let jobs: Vec<_> = table(app).into_iter().map(|job| job.run_until(app.clone(), stop.clone())).collect();
+    let jobs: Vec<_> = table(app)
+        .into_iter()
+        .map(|job| job.run_until(app.clone(), stop.clone()))
+        .collect();
     for job in jobs {
         runtime::spawn(job);
     }
@@ -172,7 +185,11 @@ async fn sweep_connections(core: &Core) {
 pub async fn record_offline_agents(core: &Core, after_ms: u64) {
     let now = core.environment.now();
     let offline = core.online.take_gone(after_ms);
-    if let Err(error) = core.alerts.on_agents_offline(&offline.keys().copied().collect()).await {
+    if let Err(error) = core
+        .alerts
+        .on_agents_offline(&offline.keys().copied().collect())
+        .await
+    {
         tracing::warn!(%error, "cannot read the open tasks of agents that went offline");
     }
     let offline = futures_util::stream::iter(offline);
@@ -194,18 +211,25 @@ async fn expire_messages(core: &Core) -> Result<(), RunError> {
 
 fn report_expiry_backlog(app: &App) {
     for (kind, ms) in app.core.expiry.behind_ms() {
-        app.metrics.expiry_backlog.get_or_create(&[("kind", kind)]).set((ms / 1_000).cast_signed());
+        app.metrics
+            .expiry_backlog
+            .get_or_create(&[("kind", kind)])
+            .set((ms / 1_000).cast_signed());
     }
 }
 
 async fn check_disk(app: &App) -> Result<(), RunError> {
     let folder = app.config.store.data_dir.clone();
-    let volume = tokio::task::spawn_blocking(move || rustix::fs::statvfs(folder.as_path())).await??;
+    let volume =
+        tokio::task::spawn_blocking(move || rustix::fs::statvfs(folder.as_path())).await??;
     // Some network file systems report no size.
     if volume.f_blocks > 0 {
         let free_bytes = volume.f_bavail.saturating_mul(volume.f_frsize);
         let shown = i64::try_from(free_bytes).unwrap_or(i64::MAX);
-        app.metrics.store_free.get_or_create(&[("store", "embedded")]).set(shown);
+        app.metrics
+            .store_free
+            .get_or_create(&[("store", "embedded")])
+            .set(shown);
         app.core.alerts.note_free_bytes(free_bytes);
     }
     Ok(())

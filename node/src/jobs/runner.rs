@@ -41,11 +41,17 @@ pub(super) enum Period<S> {
 
 impl<S> Job<S> {
     pub fn during_drain(self, is_needed: fn(&S) -> bool) -> Self {
-        Self { outlives_stop: Some(is_needed), ..self }
+        Self {
+            outlives_stop: Some(is_needed),
+            ..self
+        }
     }
 
     pub fn skipping(self, periods_skipped: fn(&S) -> usize) -> Self {
-        Self { periods_skipped, ..self }
+        Self {
+            periods_skipped,
+            ..self
+        }
     }
 
     /// An interval counts from this call, not from the first poll.
@@ -58,8 +64,12 @@ impl<S> Job<S> {
     }
 
     async fn repeat(self, mut timer: Option<Interval>, state: Arc<S>, stop: CancellationToken) {
-        let is_needed =
-            || !stop.is_cancelled() || self.outlives_stop.is_some_and(|is_needed| is_needed(&state));
+        let is_needed = || {
+            !stop.is_cancelled()
+                || self
+                    .outlives_stop
+                    .is_some_and(|is_needed| is_needed(&state))
+        };
         let drained = || async {
             stop.cancelled().await;
             while is_needed() {
@@ -155,8 +165,9 @@ mod tests {
     async fn a_job_with_an_event_runs_at_its_interval_and_after_the_event() {
         let never = Period::EveryMsOrAfter(100, |_| Box::pin(std::future::pending()));
         assert_eq!(runs(failing(never), 450).await, 5);
-        let often =
-            Period::EveryMsOrAfter(1_000, |_| Box::pin(tokio::time::sleep(Duration::from_millis(20))));
+        let often = Period::EveryMsOrAfter(1_000, |_| {
+            Box::pin(tokio::time::sleep(Duration::from_millis(20)))
+        });
         assert_eq!(runs(failing(often), 440).await, 9);
     }
 
@@ -169,13 +180,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_job_goes_on_during_a_drain_while_it_is_needed() {
         assert_eq!(
-            runs(failing(Period::EveryMs(100)).during_drain(|runs| runs.load(Relaxed) < 7), 10).await,
+            runs(
+                failing(Period::EveryMs(100)).during_drain(|runs| runs.load(Relaxed) < 7),
+                10
+            )
+            .await,
             7
         );
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_job_that_a_drain_does_not_need_ends_without_another_run() {
-        assert_eq!(runs(failing(Period::EveryMs(5_000)).during_drain(|_| false), 100).await, 1);
+        assert_eq!(
+            runs(failing(Period::EveryMs(5_000)).during_drain(|_| false), 100).await,
+            1
+        );
     }
 }

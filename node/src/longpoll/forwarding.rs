@@ -14,7 +14,9 @@ use muster_actors::ports::cluster::Polls;
 use muster_protocol::agents::account::SecretHash;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Message;
-use muster_protocol::cluster::polls::{Answer, ForwardedPoll, ForwardedRequest, PollPeerMessage, Request};
+use muster_protocol::cluster::polls::{
+    Answer, ForwardedPoll, ForwardedRequest, PollPeerMessage, Request,
+};
 use muster_protocol::wire::phoenix::longpoll::{BodyForm, Status, Token};
 use muster_protocol::wire::topic::Mount;
 use parking_lot::Mutex;
@@ -60,10 +62,18 @@ struct Waiting<'a> {
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        let is_open = self.polls.across.asked.lock().remove(&self.number).is_some();
+        let is_open = self
+            .polls
+            .across
+            .asked
+            .lock()
+            .remove(&self.number)
+            .is_some();
         if is_open {
-            let given_up =
-                Message::Poll(ForwardedPoll { number: self.number, what: PollPeerMessage::GivenUp });
+            let given_up = Message::Poll(ForwardedPoll {
+                number: self.number,
+                what: PollPeerMessage::GivenUp,
+            });
             let _gone = self.polls.core.cluster.send(self.node, given_up);
         }
     }
@@ -71,10 +81,15 @@ impl Drop for Waiting<'_> {
 
 /// The node that has a token's session, if it is remote and up.
 fn node_of(polls: &LongPolls, token: &Token) -> Option<NodeKey> {
-    let name = token.node().filter(|name| **name != polls.core.cluster.me().name)?;
+    let name = token
+        .node()
+        .filter(|name| **name != polls.core.cluster.me().name)?;
     let members = polls.core.cluster.members();
     let members = members.borrow();
-    let member = members.nodes.iter().find(|member| member.key.name == *name && !member.suspect)?;
+    let member = members
+        .nodes
+        .iter()
+        .find(|member| member.key.name == *name && !member.suspect)?;
     Some(member.key.clone())
 }
 
@@ -98,18 +113,24 @@ pub async fn ask(
     let number = across.numbers.fetch_add(1, Ordering::Relaxed);
     let (reply, answer) = oneshot::channel();
     across.asked.lock().insert(number, (node.clone(), reply));
-    let waiting = Waiting { polls, node: &node, number };
+    let waiting = Waiting {
+        polls,
+        node: &node,
+        number,
+    };
     let asked = ForwardedRequest {
         token: token.reveal(),
         mount: mount.path().into(),
         shown: shown.map(|shown| *shown.as_bytes()),
         request,
     };
-    if !polls
-        .core
-        .cluster
-        .send(&node, Message::Poll(ForwardedPoll { number, what: PollPeerMessage::Ask(asked) }))
-    {
+    if !polls.core.cluster.send(
+        &node,
+        Message::Poll(ForwardedPoll {
+            number,
+            what: PollPeerMessage::Ask(asked),
+        }),
+    ) {
         return None;
     }
     // Within one window the node either answers or is detected as down.
@@ -124,12 +145,17 @@ struct ForwardingListener(Weak<LongPolls>);
 
 /// Registers the listener for forwarded requests and replies.
 pub fn listen(polls: &Arc<LongPolls>) {
-    let _only_once = polls.core.polls.set(Arc::new(ForwardingListener(Arc::downgrade(polls))));
+    let _only_once = polls
+        .core
+        .polls
+        .set(Arc::new(ForwardingListener(Arc::downgrade(polls))));
 }
 
 impl Polls for ForwardingListener {
     fn hear(&self, node: NodeKey, ForwardedPoll { number, what }: ForwardedPoll) {
-        let Some(polls) = self.0.upgrade() else { return };
+        let Some(polls) = self.0.upgrade() else {
+            return;
+        };
         let across = &polls.across;
         match what {
             PollPeerMessage::Answer(answer) => {
@@ -150,9 +176,15 @@ impl Polls for ForwardingListener {
                 let serving = polls.clone();
                 let task = polls.handlers.spawn(async move {
                     let answer = answer(&serving, asked).await;
-                    serving.across.answering.lock().remove(&(node.clone(), number));
-                    let answer =
-                        Message::Poll(ForwardedPoll { number, what: PollPeerMessage::Answer(answer) });
+                    serving
+                        .across
+                        .answering
+                        .lock()
+                        .remove(&(node.clone(), number));
+                    let answer = Message::Poll(ForwardedPoll {
+                        number,
+                        what: PollPeerMessage::Answer(answer),
+                    });
                     let _gone = serving.core.cluster.send(&node, answer);
                 });
                 // Only polls can be cancelled: a POST completes even if its client disconnects.
@@ -164,7 +196,9 @@ impl Polls for ForwardingListener {
     }
 
     fn missed(&self, node: &NodeKey) {
-        let Some(polls) = self.0.upgrade() else { return };
+        let Some(polls) = self.0.upgrade() else {
+            return;
+        };
         let across = &polls.across;
         // Dropping the reply senders wakes the waiting requests.
         across.asked.lock().retain(|_, (asked, _)| asked != node);
@@ -180,19 +214,28 @@ impl Polls for ForwardingListener {
 
 /// Answers a request of another node's client.
 async fn answer(longpolls: &LongPolls, asked: ForwardedRequest) -> Answer {
-    let mount = Mount::ALL.iter().copied().find(|mount| mount.path() == asked.mount);
+    let mount = Mount::ALL
+        .iter()
+        .copied()
+        .find(|mount| mount.path() == asked.mount);
     let shown = asked.shown.map(SecretHash::from_bytes);
     let session = Token::presented(&asked.token)
         .zip(mount)
         .and_then(|(token, mount)| longpolls.find(&token, mount, shown));
-    let Some(session) = session else { return Answer::Gone };
+    let Some(session) = session else {
+        return Answer::Gone;
+    };
     match asked.request {
         Request::Poll => session.poll().await.map_or(Answer::Gone, Answer::Body),
         Request::Post { lines, body } => {
             let Some(_lock) = session.lock_posts().await else {
                 return Answer::Outcome(Status::NotTaken as u16);
             };
-            let form = if lines { BodyForm::Lines } else { BodyForm::Whole };
+            let form = if lines {
+                BodyForm::Lines
+            } else {
+                BodyForm::Whole
+            };
             Answer::Outcome(session.post(form, &body).await as u16)
         }
     }

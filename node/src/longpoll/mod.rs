@@ -34,7 +34,9 @@ use muster_protocol::agents::account::SecretHash;
 use muster_protocol::limits::Tenant;
 use muster_protocol::limits::rate_limiter::Rate;
 use muster_protocol::wire::phoenix::longpoll;
-use muster_protocol::wire::phoenix::longpoll::{Answer, Lifetime, Outbox, SessionId, Status, Token};
+use muster_protocol::wire::phoenix::longpoll::{
+    Answer, Lifetime, Outbox, SessionId, Status, Token,
+};
 use muster_protocol::wire::topic::Mount;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
@@ -64,7 +66,11 @@ pub struct LongPolls {
 
 /// Rate of immediate "session gone" responses per client. Without it, a client whose requests keep reaching the wrong
 /// node would retry in a tight loop.
-const LOST: Rate = Rate { tokens: 1, period_ms: 1_000, burst: 5 };
+const LOST: Rate = Rate {
+    tokens: 1,
+    period_ms: 1_000,
+    burst: 5,
+};
 /// Maximum delay of such a response: clients time out after one poll window.
 const SLOWED_MS_MAX: u64 = 5_000;
 
@@ -73,7 +79,9 @@ impl LongPolls {
     pub fn new(core: &Arc<Core>, handlers: TaskTracker, open_sessions: Gauge) -> Self {
         let limits = &core.limits;
         // The body of one request always fits.
-        let bytes = limits.longpoll_bodies_bytes_max.max(limits.longpoll_body_bytes_max);
+        let bytes = limits
+            .longpoll_bodies_bytes_max
+            .max(limits.longpoll_body_bytes_max);
         let sessions = limits.longpoll_sessions_max;
         Self {
             core: core.clone(),
@@ -94,7 +102,12 @@ impl LongPolls {
     }
 
     /// Grows a body's memory reservation. Small bodies need none.
-    pub fn grow(&self, place: &mut Option<Share<Tenant>>, tenant: Tenant, bytes: usize) -> Result<(), Full> {
+    pub fn grow(
+        &self,
+        place: &mut Option<Share<Tenant>>,
+        tenant: Tenant,
+        bytes: usize,
+    ) -> Result<(), Full> {
         match place {
             _ if bytes <= SMALL_BODY_BYTES => {}
             Some(place) => place.resize(bytes).then_some(()).ok_or(Full)?,
@@ -115,7 +128,12 @@ impl LongPolls {
 
     /// Finds the session for a token. Returns `None` if the request's mount or credential differs from the session's.
     #[must_use]
-    pub fn find(&self, token: &Token, mount: Mount, shown: Option<SecretHash>) -> Option<Arc<Session>> {
+    pub fn find(
+        &self,
+        token: &Token,
+        mount: Mount,
+        shown: Option<SecretHash>,
+    ) -> Option<Arc<Session>> {
         let session = self.sessions.lock().get(&token.id()).cloned()?;
         let is_theirs = session.token.matches(token)
             && session.socket.mount == mount
@@ -128,14 +146,22 @@ impl LongPolls {
     pub fn open(self: &Arc<Self>, opening: Opening) -> Arc<Session> {
         let way_out = Arc::new(WayOut::default());
         let limits = &*self.core.limits;
-        let socket =
-            Socket::start((opening.parts)(Sink::new(Exit(way_out.clone()), SinkLimits::from(limits))));
-        let window_ms = limits.longpoll_window_ms.min(limits.socket_idle_timeout_ms / 2);
+        let socket = Socket::start((opening.parts)(Sink::new(
+            Exit(way_out.clone()),
+            SinkLimits::from(limits),
+        )));
+        let window_ms = limits
+            .longpoll_window_ms
+            .min(limits.socket_idle_timeout_ms / 2);
         let environment = &self.core.environment;
         self.open_sessions.inc();
         let cluster = &self.core.cluster;
         let token = Token::generate(environment.random());
-        let token = if cluster.is_alone() { token } else { token.at(cluster.me().name.clone()) };
+        let token = if cluster.is_alone() {
+            token
+        } else {
+            token.at(cluster.me().name.clone())
+        };
         let session = Arc::new(Session {
             token,
             opened_by: opening.opened_by,
@@ -150,7 +176,9 @@ impl LongPolls {
             counted: self.open_sessions.clone(),
             _place: opening.place,
         });
-        self.sessions.lock().insert(session.token.id(), session.clone());
+        self.sessions
+            .lock()
+            .insert(session.token.id(), session.clone());
         runtime::spawn(run_session(self.clone(), session.clone()));
         session
     }
@@ -221,7 +249,11 @@ impl Transport for Exit {
             gate.room -= taken;
             written += taken;
         }
-        if written == 0 { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(written) }
+        if written == 0 {
+            Err(io::ErrorKind::WouldBlock.into())
+        } else {
+            Ok(written)
+        }
     }
 }
 
@@ -265,7 +297,10 @@ impl Session {
                 return None;
             }
         }
-        let waiting = Waiting { session: self, poll: self.lifetime.lock().begin() };
+        let waiting = Waiting {
+            session: self,
+            poll: self.lifetime.lock().begin(),
+        };
         // Wake any earlier GET, which is now superseded.
         self.changed.notify_waiters();
         self.socket.heard();
@@ -280,7 +315,9 @@ impl Session {
             tokio::pin!(changed);
             changed.as_mut().enable();
             match self.take(waiting.poll) {
-                PollOutcome::Messages(answer) => return Some(answer.finish(Status::Ok, &self.token)),
+                PollOutcome::Messages(answer) => {
+                    return Some(answer.finish(Status::Ok, &self.token));
+                }
                 PollOutcome::Never => break,
                 PollOutcome::Nothing => {}
             }
@@ -303,7 +340,10 @@ impl Session {
         loop {
             let mut gate = self.way_out.0.lock();
             // A message larger than the response limit is sent alone.
-            gate.room = answer.room().saturating_sub(gate.outbox.len()).max(gate.outbox.missing());
+            gate.room = answer
+                .room()
+                .saturating_sub(gate.outbox.len())
+                .max(gate.outbox.missing());
             drop(gate);
             let flushed = self.socket.sink().flush();
             let mut gate = self.way_out.0.lock();
@@ -326,7 +366,11 @@ impl Session {
             self.changed.notify_waiters();
             return PollOutcome::Messages(answer);
         }
-        if self.socket.sink().is_closed() { PollOutcome::Never } else { PollOutcome::Nothing }
+        if self.socket.sink().is_closed() {
+            PollOutcome::Never
+        } else {
+            PollOutcome::Nothing
+        }
     }
 
     /// Ends the socket. With `keep_rest`, queued output is kept for a last GET.
@@ -355,7 +399,11 @@ async fn run_session(polls: Arc<LongPolls>, session: Arc<Session>) {
             // Only registers the waker; pending requests find existing output themselves.
             let _has_work = sink.poll_work(context);
             session.changed.notify_waiters();
-            if sink.is_closed() { Poll::Ready(()) } else { Poll::Pending }
+            if sink.is_closed() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
         });
         tokio::select! {
             () = closed => break true,

@@ -34,7 +34,10 @@ impl Session {
     }
 
     fn not_taken(&self) {
-        self.socket.close(CloseCode::Overloaded, "the server could not process the messages in time");
+        self.socket.close(
+            CloseCode::Overloaded,
+            "the server could not process the messages in time",
+        );
     }
 
     /// Passes a body's messages to the socket. Each waits until in-flight messages and queued output are within their
@@ -63,7 +66,11 @@ impl Session {
                 tokio::task::yield_now().await;
             }
             if !self.may_hand_over().await {
-                return if number == 0 { Status::Gone } else { Status::NotTaken };
+                return if number == 0 {
+                    Status::Gone
+                } else {
+                    Status::NotTaken
+                };
             }
             let binary;
             let message = match posted {

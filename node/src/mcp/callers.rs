@@ -31,8 +31,7 @@ use crate::rest::tasks::{shown, visible};
 fn conversation_arguments(required: &[&str], mut properties: Value) -> Value {
     properties["conversation"] =
         json!({ "type": "string", "description": "The conversation's name, which you choose." });
-    properties["external_client"] =
-        json!({ "type": "string", "description": "The end user that the conversation belongs to, if any." });
+    properties["external_client"] = json!({ "type": "string", "description": "The end user that the conversation belongs to, if any." });
     json!({ "type": "object", "required": ([&["conversation"], required].concat()), "properties": properties })
 }
 
@@ -86,7 +85,9 @@ pub(super) const TOOLS: &[Entry] = &[
         description: "Read the turns of a conversation up to a task, oldest first, with their messages, output and answers.",
         arguments: || {
             let cursor = json!({ "type": "string", "description": "The cursor from the previous response. Pass it to get older turns." });
-            task_arguments(&json!({ "limit": { "type": "integer", "minimum": 1 }, "cursor": cursor }))
+            task_arguments(
+                &json!({ "limit": { "type": "integer", "minimum": 1 }, "cursor": cursor }),
+            )
         },
         changes: false,
     },
@@ -181,9 +182,21 @@ async fn discover(app: &App, caller: &Caller, arguments: &str) -> Outcome {
     struct Discover {
         capability: Option<String>,
     }
-    let capability = read::<Discover>(arguments)?.capability.filter(|name| !name.trim().is_empty());
-    let query = Query { capability, filters: None, sort_by: SortBy::default() };
-    let agents = find(&app.core, &caller.principal, &query, app.config.limits.page_items_default).await?;
+    let capability = read::<Discover>(arguments)?
+        .capability
+        .filter(|name| !name.trim().is_empty());
+    let query = Query {
+        capability,
+        filters: None,
+        sort_by: SortBy::default(),
+    };
+    let agents = find(
+        &app.core,
+        &caller.principal,
+        &query,
+        app.config.limits.page_items_default,
+    )
+    .await?;
     Ok(Json::of(&BTreeMap::from([("agents", agents)])))
 }
 
@@ -199,10 +212,15 @@ async fn wait(app: &App, caller: &Caller, arguments: &str, gone: &CancellationTo
         parts: Option<Json>,
     }
     let id = id::<OfTask, _>(arguments)?;
-    let seconds =
-        read::<Wait>(arguments)?.wait_seconds.unwrap_or(WAIT_SECONDS_MAX).clamp(0.0, WAIT_SECONDS_MAX);
+    let seconds = read::<Wait>(arguments)?
+        .wait_seconds
+        .unwrap_or(WAIT_SECONDS_MAX)
+        .clamp(0.0, WAIT_SECONDS_MAX);
     app.core.cluster_usage.may_open_stream(&caller.principal)?;
-    let waiting = app.core.connections.waiting(&caller.principal, "task", app.closing.child_token());
+    let waiting =
+        app.core
+            .connections
+            .waiting(&caller.principal, "task", app.closing.child_token());
     tokio::select! {
         followed = until_end_or_question(app, caller, id) => followed?,
         () = tokio::time::sleep(Duration::from_secs_f64(seconds)) => {}
@@ -211,15 +229,31 @@ async fn wait(app: &App, caller: &Caller, arguments: &str, gone: &CancellationTo
     }
     let (task, _) = visible(app, caller, id).await?;
     let parts = app.core.conversations.parts_of(&task).await?;
-    Ok(Json::of(&WithParts { task: shown(caller, &task), parts }))
+    Ok(Json::of(&WithParts {
+        task: shown(caller, &task),
+        parts,
+    }))
 }
 
 async fn until_end_or_question(app: &App, caller: &Caller, id: TaskId) -> Result<(), Refused> {
-    let who = app.core.tasks.access.as_reader(Requester::Account(&caller.principal), id).await?;
+    let who = app
+        .core
+        .tasks
+        .access
+        .as_reader(Requester::Account(&caller.principal), id)
+        .await?;
     let mut batches = app
         .core
         .streams
-        .follow(ReaderOptions { who, after: None, reads_parts: true, generation: None }, id)
+        .follow(
+            ReaderOptions {
+                who,
+                after: None,
+                reads_parts: true,
+                generation: None,
+            },
+            id,
+        )
         .await?
         .boxed();
     let may_ask = |event: &StreamEvent| match event {
@@ -228,7 +262,15 @@ async fn until_end_or_question(app: &App, caller: &Caller, id: TaskId) -> Result
     };
     while let Some(events) = batches.next().await {
         if events.iter().any(may_ask)
-            && app.core.tasks.queries.get_without_input(id).await?.view().input_needed == Some(true)
+            && app
+                .core
+                .tasks
+                .queries
+                .get_without_input(id)
+                .await?
+                .view()
+                .input_needed
+                == Some(true)
         {
             break;
         }

@@ -50,7 +50,9 @@ struct Envelope<'a> {
 }
 
 /// Distinguishes an explicit `null`, which is an invalid id, from a missing field.
-fn present<'de: 'a, 'a, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'a RawValue>, D::Error> {
+fn present<'de: 'a, 'a, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<&'a RawValue>, D::Error> {
     <&RawValue>::deserialize(deserializer).map(Some)
 }
 
@@ -82,9 +84,30 @@ pub(super) struct Arguments(pub Json);
 const SERVED: &[(&str, &[McpGeneration])] = &[
     ("initialize", &[McpGeneration::Sessions]),
     ("ping", &[McpGeneration::Sessions]),
-    ("server/discover", &[McpGeneration::Sessions, McpGeneration::Stateless, McpGeneration::Tasks]),
-    ("tools/list", &[McpGeneration::Sessions, McpGeneration::Stateless, McpGeneration::Tasks]),
-    ("tools/call", &[McpGeneration::Sessions, McpGeneration::Stateless, McpGeneration::Tasks]),
+    (
+        "server/discover",
+        &[
+            McpGeneration::Sessions,
+            McpGeneration::Stateless,
+            McpGeneration::Tasks,
+        ],
+    ),
+    (
+        "tools/list",
+        &[
+            McpGeneration::Sessions,
+            McpGeneration::Stateless,
+            McpGeneration::Tasks,
+        ],
+    ),
+    (
+        "tools/call",
+        &[
+            McpGeneration::Sessions,
+            McpGeneration::Stateless,
+            McpGeneration::Tasks,
+        ],
+    ),
     ("tasks/get", &[McpGeneration::Tasks]),
     ("tasks/update", &[McpGeneration::Tasks]),
     ("tasks/cancel", &[McpGeneration::Tasks]),
@@ -114,7 +137,11 @@ impl AsSent {
             #[serde(borrow)]
             params: Call<'a>,
         }
-        serde_json::from_slice::<Message<'_>>(&self.0).ok()?.params.arguments.map(RawValue::get)
+        serde_json::from_slice::<Message<'_>>(&self.0)
+            .ok()?
+            .params
+            .arguments
+            .map(RawValue::get)
     }
 }
 
@@ -125,7 +152,12 @@ pub(super) fn check(
     depth_max: usize,
 ) -> Result<Kind, Box<Response<Body>>> {
     let (kind, clean) = read(request.body(), generation, depth_max).map_err(|rejected| {
-        let Rejected { status, id, code, message } = rejected;
+        let Rejected {
+            status,
+            id,
+            code,
+            message,
+        } = rejected;
         Box::new(error(status, id.as_deref(), code, message))
     })?;
     if let Some(clean) = clean {
@@ -141,18 +173,32 @@ pub(super) fn check(
 }
 
 fn arguments(body: &[u8]) -> Option<Arguments> {
-    let call: Call<'_> =
-        serde_json::from_str(serde_json::from_slice::<Envelope<'_>>(body).ok()?.params?.get()).ok()?;
-    call.arguments.map(|arguments| Arguments(Json::from_raw(arguments)))
+    let call: Call<'_> = serde_json::from_str(
+        serde_json::from_slice::<Envelope<'_>>(body)
+            .ok()?
+            .params?
+            .get(),
+    )
+    .ok()?;
+    call.arguments
+        .map(|arguments| Arguments(Json::from_raw(arguments)))
 }
 
 /// The raw id of a validated request.
 pub(super) fn id(body: &[u8]) -> Option<Box<RawValue>> {
-    serde_json::from_slice::<Envelope<'_>>(body).ok()?.id.map(ToOwned::to_owned)
+    serde_json::from_slice::<Envelope<'_>>(body)
+        .ok()?
+        .id
+        .map(ToOwned::to_owned)
 }
 
 pub(super) fn unknown_method(body: &[u8]) -> Response<Body> {
-    error(StatusCode::OK, id(body).as_deref(), METHOD_NOT_FOUND, NO_SUCH_METHOD)
+    error(
+        StatusCode::OK,
+        id(body).as_deref(),
+        METHOD_NOT_FOUND,
+        NO_SUCH_METHOD,
+    )
 }
 
 /// Classifies a body. Also returns its normalized form, if that differs.
@@ -161,7 +207,14 @@ pub fn read(
     generation: McpGeneration,
     depth_max: usize,
 ) -> Result<(Kind, Option<Bytes>), Rejected> {
-    let fail = |code, message| Err(Rejected { status: StatusCode::BAD_REQUEST, id: None, code, message });
+    let fail = |code, message| {
+        Err(Rejected {
+            status: StatusCode::BAD_REQUEST,
+            id: None,
+            code,
+            message,
+        })
+    };
     let Ok(text) = std::str::from_utf8(body) else {
         return fail(PARSE_ERROR, "the body is not UTF-8");
     };
@@ -174,7 +227,12 @@ pub fn read(
     }
     match clean.trim_start().as_bytes().first() {
         Some(b'{') => {}
-        Some(b'[') => return fail(INVALID_REQUEST, "batches are unsupported: send one message at a time"),
+        Some(b'[') => {
+            return fail(
+                INVALID_REQUEST,
+                "batches are unsupported: send one message at a time",
+            );
+        }
         _ => return fail(INVALID_REQUEST, "a JSON-RPC message must be an object"),
     }
     let kind = match serde_json::from_str::<Envelope<'_>>(&clean) {
@@ -190,40 +248,70 @@ pub fn read(
 
 fn classify(envelope: &Envelope<'_>, generation: McpGeneration) -> Result<Kind, Rejected> {
     let refuse = |status, id: Option<&RawValue>, code, message| {
-        Err(Rejected { status, id: id.map(ToOwned::to_owned), code, message })
+        Err(Rejected {
+            status,
+            id: id.map(ToOwned::to_owned),
+            code,
+            message,
+        })
     };
     let id_fits = envelope.id.is_none_or(|id| {
         let text = id.get();
         text.starts_with('"') || text.parse::<i64>().is_ok()
     });
     let is_answer = envelope.result.is_some() || envelope.error.is_some();
-    if envelope.jsonrpc.as_deref() != Some("2.0") || !id_fits || envelope.method.is_none() && !is_answer {
-        return refuse(StatusCode::BAD_REQUEST, None, INVALID_REQUEST, "not a JSON-RPC 2.0 message");
+    if envelope.jsonrpc.as_deref() != Some("2.0")
+        || !id_fits
+        || envelope.method.is_none() && !is_answer
+    {
+        return refuse(
+            StatusCode::BAD_REQUEST,
+            None,
+            INVALID_REQUEST,
+            "not a JSON-RPC 2.0 message",
+        );
     }
-    let Some(method) = envelope.method.as_deref() else { return Ok(Kind::Other) };
+    let Some(method) = envelope.method.as_deref() else {
+        return Ok(Kind::Other);
+    };
     // Notifications get no response, even for unknown methods.
     let is_notice = envelope.id.is_none() && method != "initialize";
     let is_served = is_notice
-        || SERVED.iter().any(|(name, generations)| *name == method && generations.contains(&generation));
+        || SERVED
+            .iter()
+            .any(|(name, generations)| *name == method && generations.contains(&generation));
     match (method, generation) {
         _ if !is_served && generation == McpGeneration::Sessions => Ok(Kind::Unknown),
-        _ if !is_served => refuse(StatusCode::NOT_FOUND, envelope.id, METHOD_NOT_FOUND, NO_SUCH_METHOD),
+        _ if !is_served => refuse(
+            StatusCode::NOT_FOUND,
+            envelope.id,
+            METHOD_NOT_FOUND,
+            NO_SUCH_METHOD,
+        ),
         ("initialize", _) => Ok(Kind::Initialize),
         ("tools/call", _) if is_call(envelope.params) => Ok(Kind::Call),
         ("tools/call", _) => {
-            let message =
-                "the tool call is invalid: specify the tool's name, and pass its arguments as an object";
-            refuse(StatusCode::BAD_REQUEST, envelope.id, INVALID_PARAMS, message)
+            let message = "the tool call is invalid: specify the tool's name, and pass its arguments as an object";
+            refuse(
+                StatusCode::BAD_REQUEST,
+                envelope.id,
+                INVALID_PARAMS,
+                message,
+            )
         }
         _ => Ok(Kind::Other),
     }
 }
 
 fn is_call(params: Option<&RawValue>) -> bool {
-    let Some(params) = params.filter(|params| params.get().starts_with('{')) else { return false };
+    let Some(params) = params.filter(|params| params.get().starts_with('{')) else {
+        return false;
+    };
     serde_json::from_str::<Call<'_>>(params.get()).is_ok_and(|call| {
         call.name.is_some_and(|name| name.get().starts_with('"'))
-            && call.arguments.is_none_or(|arguments| arguments.get().starts_with('{'))
+            && call
+                .arguments
+                .is_none_or(|arguments| arguments.get().starts_with('{'))
     })
 }
 
@@ -234,7 +322,12 @@ pub(super) fn unanswered() -> Response<Body> {
 
 /// The response to a malformed message.
 pub(super) fn unreadable() -> Response<Body> {
-    error(StatusCode::BAD_REQUEST, None, INVALID_REQUEST, "not a JSON-RPC message")
+    error(
+        StatusCode::BAD_REQUEST,
+        None,
+        INVALID_REQUEST,
+        "not a JSON-RPC message",
+    )
 }
 
 /// The error for an unknown session, in the wording that clients match on.
@@ -243,27 +336,40 @@ pub(super) fn no_session(refusal: &Refusal) -> Response<Body> {
         return refused(refusal);
     }
     let data = refusal.response();
-    answer(StatusCode::NOT_FOUND, &Answer::new(None, NO_SESSION, "Session not found", Some(&data)))
+    answer(
+        StatusCode::NOT_FOUND,
+        &Answer::new(None, NO_SESSION, "Session not found", Some(&data)),
+    )
 }
 
 /// A JSON-RPC error with HTTP status 200, because some clients end the session on any other status. `None` if the body
 /// is not a request.
 pub(super) fn refused_call(body: &[u8], refusal: &Refusal) -> Option<Response<Body>> {
     let message: Envelope<'_> = serde_json::from_slice(body).ok()?;
-    let id = message.id.filter(|id| message.method.is_some() && id.get() != "null")?;
+    let id = message
+        .id
+        .filter(|id| message.method.is_some() && id.get() != "null")?;
     let data = refusal.response();
-    Some(answer(StatusCode::OK, &Answer::new(Some(id), REFUSED, refusal.code.reason(), Some(&data))))
+    Some(answer(
+        StatusCode::OK,
+        &Answer::new(Some(id), REFUSED, refusal.code.reason(), Some(&data)),
+    ))
 }
 
 /// A JSON-RPC error with the HTTP status of its code.
 pub(super) fn refused(refusal: &Refusal) -> Response<Body> {
-    let status =
-        StatusCode::from_u16(refusal.code.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let status = StatusCode::from_u16(refusal.code.http_status())
+        .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let reason = refusal.code.reason();
-    let message =
-        refusal.message.as_ref().map_or_else(|| reason.to_owned(), |said| format!("{reason}: {said}"));
+    let message = refusal
+        .message
+        .as_ref()
+        .map_or_else(|| reason.to_owned(), |said| format!("{reason}: {said}"));
     let data = refusal.response();
-    with_advice(answer(status, &Answer::new(None, REFUSED, &message, Some(&data))), refusal)
+    with_advice(
+        answer(status, &Answer::new(None, REFUSED, &message, Some(&data))),
+        refusal,
+    )
 }
 
 /// A JSON-RPC error response.
@@ -283,8 +389,21 @@ struct Problem<'a> {
 }
 
 impl<'a> Answer<'a> {
-    const fn new(id: Option<&'a RawValue>, code: i32, message: &'a str, data: Option<&'a Json>) -> Self {
-        Self { jsonrpc: "2.0", id, error: Problem { code, message, data } }
+    const fn new(
+        id: Option<&'a RawValue>,
+        code: i32,
+        message: &'a str,
+        data: Option<&'a Json>,
+    ) -> Self {
+        Self {
+            jsonrpc: "2.0",
+            id,
+            error: Problem {
+                code,
+                message,
+                data,
+            },
+        }
     }
 }
 
@@ -295,7 +414,9 @@ fn error(status: StatusCode, id: Option<&RawValue>, code: i32, message: &str) ->
 fn answer(status: StatusCode, answer: &Answer<'_>) -> Response<Body> {
     let mut response = Response::new(Body::from(Json::of(answer).bytes()));
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
@@ -311,22 +432,43 @@ mod tests {
     #[test]
     fn messages_are_told_from_what_is_none() {
         for (body, want) in [
-            (r#"{"jsonrpc":"2.0","id":1,"method":"initialize","params":{}}"#, Ok(Kind::Initialize)),
-            (r#"{"jsonrpc":"2.0","method":"notifications/initialized"}"#, Ok(Kind::Other)),
+            (
+                r#"{"jsonrpc":"2.0","id":1,"method":"initialize","params":{}}"#,
+                Ok(Kind::Initialize),
+            ),
+            (
+                r#"{"jsonrpc":"2.0","method":"notifications/initialized"}"#,
+                Ok(Kind::Other),
+            ),
             (r#"{"jsonrpc":"2.0","id":"a","result":{}}"#, Ok(Kind::Other)),
-            (r#"{"jsonrpc":"2.0","method":"nothing/such"}"#, Ok(Kind::Other)),
-            (r#"{"jsonrpc":"2.0","id":1,"method":"ping"}"#, Ok(Kind::Other)),
-            (r#"{"jsonrpc":"2.0","id":1,"method":"prompts/list"}"#, Ok(Kind::Unknown)),
+            (
+                r#"{"jsonrpc":"2.0","method":"nothing/such"}"#,
+                Ok(Kind::Other),
+            ),
+            (
+                r#"{"jsonrpc":"2.0","id":1,"method":"ping"}"#,
+                Ok(Kind::Other),
+            ),
+            (
+                r#"{"jsonrpc":"2.0","id":1,"method":"prompts/list"}"#,
+                Ok(Kind::Unknown),
+            ),
             (
                 r#"{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{"name":"a","arguments":{}}}"#,
                 Ok(Kind::Call),
             ),
-            (r#"{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{"name":"a"}}"#, Ok(Kind::Call)),
+            (
+                r#"{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{"name":"a"}}"#,
+                Ok(Kind::Call),
+            ),
             (
                 r#"{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{"name":"a","arguments":[]}}"#,
                 Err(400),
             ),
-            (r#"{"jsonrpc":"2.0","id":1,"method":"tools/call"}"#, Err(400)),
+            (
+                r#"{"jsonrpc":"2.0","id":1,"method":"tools/call"}"#,
+                Err(400),
+            ),
             (r#"{"jsonrpc":"2.0","id":null,"method":"ping"}"#, Err(400)),
             (r#"{"jsonrpc":"2.0","id":{},"method":"ping"}"#, Err(400)),
             (r#"{"jsonrpc":"1.0","id":1,"method":"ping"}"#, Err(400)),
@@ -340,7 +482,11 @@ mod tests {
         }
         for method in ["initialize", "ping", "prompts/list"] {
             let body = format!(r#"{{"jsonrpc":"2.0","id":1,"method":"{method}"}}"#);
-            assert_eq!(check_text(&body, McpGeneration::Stateless), Err(404), "{method}");
+            assert_eq!(
+                check_text(&body, McpGeneration::Stateless),
+                Err(404),
+                "{method}"
+            );
         }
     }
 
@@ -351,7 +497,13 @@ mod tests {
             r#"{{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{{"name":"a","arguments":{arguments}}}}}"#
         );
         let mut request = Request::new(Bytes::from(body));
-        assert_eq!(check(&mut request, McpGeneration::Sessions, 8).unwrap(), Kind::Call);
-        assert_eq!(request.extensions().get::<Arguments>().unwrap().0.as_str(), arguments);
+        assert_eq!(
+            check(&mut request, McpGeneration::Sessions, 8).unwrap(),
+            Kind::Call
+        );
+        assert_eq!(
+            request.extensions().get::<Arguments>().unwrap().0.as_str(),
+            arguments
+        );
     }
 }

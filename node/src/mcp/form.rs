@@ -23,17 +23,35 @@ pub(super) enum Form {
 /// Picks the format from `Accept`; `None` if neither is acceptable. A client gets events only if it lists them or
 /// accepts nothing else: `*/*` suggests a simple client.
 fn wanted(method: &Method, headers: &HeaderMap) -> Option<Form> {
-    let said = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    let said = headers
+        .get_all(ACCEPT)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
     let mut ranges: Vec<String> = said
         .flat_map(|value| value.split(','))
         .filter(|range| !is_excluded(range))
-        .map(|range| range.split(';').next().unwrap_or_default().trim().to_ascii_lowercase())
+        .map(|range| {
+            range
+                .split(';')
+                .next()
+                .unwrap_or_default()
+                .trim()
+                .to_ascii_lowercase()
+        })
         .filter(|range| !range.is_empty())
         .collect();
-    if headers.get_all(ACCEPT).iter().all(|value| value.as_bytes().trim_ascii().is_empty()) {
+    if headers
+        .get_all(ACCEPT)
+        .iter()
+        .all(|value| value.as_bytes().trim_ascii().is_empty())
+    {
         ranges.push("*/*".to_owned());
     }
-    let takes = |names: &[&str]| names.iter().any(|name| ranges.iter().any(|range| range == name));
+    let takes = |names: &[&str]| {
+        names
+            .iter()
+            .any(|name| ranges.iter().any(|range| range == name))
+    };
     // A GET can only be answered with an event stream.
     let only_events = method == Method::GET;
     if takes(&[EVENTS]) || only_events && takes(&["text/*", "*/*"]) {
@@ -50,7 +68,10 @@ fn is_excluded(range: &str) -> bool {
     range.split(';').skip(1).any(|parameter| {
         let (name, weight) = parameter.split_once('=').unwrap_or((parameter, ""));
         name.trim().eq_ignore_ascii_case("q")
-            && weight.trim().parse::<f32>().is_ok_and(|weight| weight == 0.0)
+            && weight
+                .trim()
+                .parse::<f32>()
+                .is_ok_and(|weight| weight == 0.0)
     })
 }
 
@@ -64,7 +85,9 @@ pub(super) fn choose(method: &Method, headers: &mut HeaderMap) -> Form {
 }
 
 pub(super) fn is_stream(headers: &HeaderMap) -> bool {
-    headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(EVENTS.as_bytes()))
+    headers
+        .get(CONTENT_TYPE)
+        .is_some_and(|value| value.as_bytes().starts_with(EVENTS.as_bytes()))
 }
 
 /// Converts a POST's response to `form`: awaits a stream's last event, or wraps JSON in an event.
@@ -75,7 +98,11 @@ pub(super) async fn fit(response: Response<Body>, form: Form) -> Response<Body> 
     }
     let (mut head, body) = response.into_parts();
     // The body is produced locally in memory, so only a shutdown can truncate it.
-    let bytes = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
+    let bytes = body
+        .collect()
+        .await
+        .map(http_body_util::Collected::to_bytes)
+        .unwrap_or_default();
     if bytes.is_empty() {
         // An accepted notification has no body.
         return Response::from_parts(head, Body::empty());
@@ -88,13 +115,17 @@ pub(super) async fn fit(response: Response<Body>, form: Form) -> Response<Body> 
             None => return envelope::unanswered(),
         },
     };
-    head.headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    head.headers
+        .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     Response::from_parts(head, Body::from(body))
 }
 
 /// The data of the last event that has any. Each event's data is one line: JSON has its line breaks escaped.
 fn answer_in(stream: &str) -> Option<&str> {
-    let data = stream.lines().rev().filter_map(|line| line.strip_prefix("data:"));
+    let data = stream
+        .lines()
+        .rev()
+        .filter_map(|line| line.strip_prefix("data:"));
     data.map(str::trim).find(|data| !data.is_empty())
 }
 
@@ -116,7 +147,11 @@ mod tests {
             ("application/*, text/*", json, events),
             ("text/*", events, events),
             ("application/json, text/event-stream;q=0", json, None),
-            ("application/json;q=0, text/event-stream;q=0.1", events, events),
+            (
+                "application/json;q=0, text/event-stream;q=0.1",
+                events,
+                events,
+            ),
             ("text/html", None, None),
         ] {
             let headers = HeaderMap::from_iter([(ACCEPT, accept.parse().unwrap())]);
@@ -132,8 +167,7 @@ mod tests {
 
     #[test]
     fn the_answer_is_the_last_event_with_data() {
-        let stream =
-            "id: 1\nretry: 3000\ndata:\n\ndata: {\"a\":1}\n\n: alive\n\nid: 2\ndata: {\"b\":\"data:\"}\n\n";
+        let stream = "id: 1\nretry: 3000\ndata:\n\ndata: {\"a\":1}\n\n: alive\n\nid: 2\ndata: {\"b\":\"data:\"}\n\n";
         assert_eq!(answer_in(stream), Some("{\"b\":\"data:\"}"));
         assert_eq!(answer_in("id: 1\ndata:\n\n"), None);
     }

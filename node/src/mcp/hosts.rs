@@ -24,28 +24,39 @@ impl Hosts {
     /// Allows the configured names. The default is loopback names on a loopback listener, and otherwise any host,
     /// because a DNS rebinding attacker would still lack a credential.
     pub fn new(configured: &[String], listen: &str) -> Self {
-        let on_loopback =
-            listen.parse::<std::net::SocketAddr>().is_ok_and(|address| address.ip().is_loopback());
+        let on_loopback = listen
+            .parse::<std::net::SocketAddr>()
+            .is_ok_and(|address| address.ip().is_loopback());
         let names = match configured {
             [] if on_loopback => LOOPBACK.map(str::to_owned).to_vec(),
             configured if configured.iter().any(|name| name.trim() == "*") => Vec::new(),
             configured => configured.iter().map(|name| normal(name)).collect(),
         };
-        Self { names, quiet_until_ms: AtomicU64::new(0) }
+        Self {
+            names,
+            quiet_until_ms: AtomicU64::new(0),
+        }
     }
 
     /// Rejects a request with `forbidden` if its host is not allowed.
     pub fn check(&self, request: &Parts, now_ms: u64) -> Result<(), Refusal> {
-        let in_header = request.headers.get(HOST).and_then(|host| host.to_str().ok());
+        let in_header = request
+            .headers
+            .get(HOST)
+            .and_then(|host| host.to_str().ok());
         let in_uri = request.uri.authority().map(http::uri::Authority::as_str);
         let host = in_header.or(in_uri).unwrap_or_default();
         if self.names.is_empty() || self.has(&normal(host)) {
             return Ok(());
         }
         if self.quiet_until_ms.load(Ordering::Relaxed) <= now_ms {
-            self.quiet_until_ms.store(now_ms + WARN_EVERY_MS, Ordering::Relaxed);
+            self.quiet_until_ms
+                .store(now_ms + WARN_EVERY_MS, Ordering::Relaxed);
             let host: String = host.chars().take(LOGGED_CHARS_MAX).collect();
-            tracing::warn!(?host, "rejected an MCP request whose Host header is not in `mcp.allowed_hosts`");
+            tracing::warn!(
+                ?host,
+                "rejected an MCP request whose Host header is not in `mcp.allowed_hosts`"
+            );
         }
         let message = "the Host header is not allowed for MCP requests. The operator can add the host name to \
             `mcp.allowed_hosts`";
@@ -69,9 +80,14 @@ impl Hosts {
 /// Normalizes a name or origin (`https://muster.example/`) to a lower-case host without the default port.
 fn normal(name: &str) -> String {
     let name = name.trim().to_ascii_lowercase();
-    let name = name.split_once("://").map_or(name.as_str(), |(_, after)| after);
+    let name = name
+        .split_once("://")
+        .map_or(name.as_str(), |(_, after)| after);
     let name = name.split('/').next().unwrap_or_default();
-    let name = name.strip_suffix(":443").or_else(|| name.strip_suffix(":80")).unwrap_or(name);
+    let name = name
+        .strip_suffix(":443")
+        .or_else(|| name.strip_suffix(":80"))
+        .unwrap_or(name);
     name.trim_end_matches('.').to_owned()
 }
 
@@ -100,14 +116,27 @@ mod tests {
             ("evilexample", false, false, false, false),
             ("", false, false, false, false),
         ] {
-            let request = http::Request::get("/mcp").header(HOST, host).body(()).unwrap().into_parts().0;
+            let request = http::Request::get("/mcp")
+                .header(HOST, host)
+                .body(())
+                .unwrap()
+                .into_parts()
+                .0;
             let takes = |hosts: &Hosts| hosts.check(&request, 0).is_ok();
-            assert_eq!((takes(&ours), takes(&open), takes(&any)), (loopback, true, true), "{host}");
+            assert_eq!(
+                (takes(&ours), takes(&open), takes(&any)),
+                (loopback, true, true),
+                "{host}"
+            );
             assert_eq!((takes(&named), takes(&by_origin)), (name, name), "{host}");
             assert_eq!((takes(&by_port), takes(&below)), (port, wildcard), "{host}");
         }
         // HTTP/2 has the host in the request's address.
-        let request = http::Request::get("https://muster.example/mcp").body(()).unwrap().into_parts().0;
+        let request = http::Request::get("https://muster.example/mcp")
+            .body(())
+            .unwrap()
+            .into_parts()
+            .0;
         assert!(named.check(&request, 0).is_ok());
         let refusal = ours.check(&request, 0).unwrap_err();
         assert!(refusal.message.unwrap().contains("mcp.allowed_hosts"));

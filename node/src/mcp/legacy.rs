@@ -20,7 +20,8 @@ use muster_protocol::base::text::hex;
 use muster_protocol::wire::event_stream::write_event;
 use parking_lot::Mutex;
 use rmcp::model::{
-    ClientJsonRpcMessage, ClientRequest, ErrorCode as JsonRpcCode, GetMeta, RequestId, ServerJsonRpcMessage,
+    ClientJsonRpcMessage, ClientRequest, ErrorCode as JsonRpcCode, GetMeta, RequestId,
+    ServerJsonRpcMessage,
 };
 use rmcp::service::serve_server_with_ct;
 use rmcp::transport::sink_stream::SinkStreamTransport;
@@ -77,7 +78,10 @@ impl Drop for Stream {
 
 impl LegacySessions {
     pub fn new(app: Arc<App>) -> Arc<Self> {
-        Arc::new(Self { app, sessions: Mutex::default() })
+        Arc::new(Self {
+            app,
+            sessions: Mutex::default(),
+        })
     }
 
     /// Opens a session and its event stream.
@@ -88,7 +92,12 @@ impl LegacySessions {
         let Some(agent) = caller.principal.agent else {
             return refused(&ErrorCode::Forbidden.into());
         };
-        if let Err(refusal) = self.app.core.cluster_usage.may_open_stream(&caller.principal) {
+        if let Err(refusal) = self
+            .app
+            .core
+            .cluster_usage
+            .may_open_stream(&caller.principal)
+        {
             return refused(&refusal);
         }
         let id = hex(&self.app.core.environment.random::<16>());
@@ -98,16 +107,33 @@ impl LegacySessions {
             Some(agent) => appear(&self.app, agent).await,
             None => None,
         };
-        let session =
-            LegacySession { agent, begun: Arc::default(), inbound, outbound: to_client.downgrade() };
+        let session = LegacySession {
+            agent,
+            begun: Arc::default(),
+            inbound,
+            outbound: to_client.downgrade(),
+        };
         self.sessions.lock().insert(id.clone(), session);
         let service = CancellationToken::new();
         let tools = AgentTools::new(self.app.clone(), appearance.is_some());
         spawn(tools, transport(from_client, to_client), service.clone());
-        let endpoint = format!("event: endpoint\ndata: {}{MESSAGES_PATH}{id}\n\n", prefix(request.headers()));
-        let stream = Stream { sessions: self.clone(), id, outbound, service, _appearance: appearance };
-        let messages = stream::unfold(stream, |mut stream| async { Some((stream.next().await?, stream)) });
-        let events = stream::iter([Bytes::from(endpoint)]).chain(messages).boxed();
+        let endpoint = format!(
+            "event: endpoint\ndata: {}{MESSAGES_PATH}{id}\n\n",
+            prefix(request.headers())
+        );
+        let stream = Stream {
+            sessions: self.clone(),
+            id,
+            outbound,
+            service,
+            _appearance: appearance,
+        };
+        let messages = stream::unfold(stream, |mut stream| async {
+            Some((stream.next().await?, stream))
+        });
+        let events = stream::iter([Bytes::from(endpoint)])
+            .chain(messages)
+            .boxed();
         event_stream::respond(
             &self.app,
             &caller.principal,
@@ -120,24 +146,40 @@ impl LegacySessions {
 
     /// Handles a message posted to a session.
     pub async fn post(&self, mut request: Request<Bytes>, caller: &Caller) -> Response<Body> {
-        let id = request.uri().path().strip_prefix(MESSAGES_PATH).unwrap_or_default();
+        let id = request
+            .uri()
+            .path()
+            .strip_prefix(MESSAGES_PATH)
+            .unwrap_or_default();
         if request.method() != Method::POST {
             return refused(&ErrorCode::MethodNotAllowed.into());
         }
         let (begun, inbound, outbound) = match self.sessions.lock().get(id) {
             // Another agent's session is indistinguishable from a missing one.
-            Some(session) if Some(session.agent) == caller.principal.agent => {
-                (session.begun.clone(), session.inbound.clone(), session.outbound.clone())
-            }
+            Some(session) if Some(session.agent) == caller.principal.agent => (
+                session.begun.clone(),
+                session.inbound.clone(),
+                session.outbound.clone(),
+            ),
             _ => return refused(&ErrorCode::NotFound.into()),
         };
-        match envelope::check(&mut request, McpGeneration::Sessions, self.app.config.limits.json_depth_max) {
+        match envelope::check(
+            &mut request,
+            McpGeneration::Sessions,
+            self.app.config.limits.json_depth_max,
+        ) {
             Err(response) => return *response,
             Ok(Kind::Unknown) => {
-                let Some(outbound) = outbound.upgrade() else { return refused(&ErrorCode::NotFound.into()) };
+                let Some(outbound) = outbound.upgrade() else {
+                    return refused(&ErrorCode::NotFound.into());
+                };
                 let id = envelope::id(request.body());
                 let id = id.and_then(|id| serde_json::from_str::<RequestId>(id.get()).ok());
-                let error = ErrorData::new(JsonRpcCode::METHOD_NOT_FOUND, envelope::NO_SUCH_METHOD, None);
+                let error = ErrorData::new(
+                    JsonRpcCode::METHOD_NOT_FOUND,
+                    envelope::NO_SUCH_METHOD,
+                    None,
+                );
                 return taken(outbound.try_send(ServerJsonRpcMessage::error(error, id)));
             }
             Ok(_) => {}
@@ -199,7 +241,10 @@ fn transport(from_client: FromClient, to_client: ToClient) -> impl Transport<Rol
         let message = receiver.recv().await?;
         Some((message, receiver))
     });
-    SinkStreamTransport::new(PollSender::new(to_client).sink_map_err(closed as fn(_) -> _), stream.boxed())
+    SinkStreamTransport::new(
+        PollSender::new(to_client).sink_map_err(closed as fn(_) -> _),
+        stream.boxed(),
+    )
 }
 
 /// Serves a session in its own task. Generic, because the compiler cannot prove the `rmcp` future `Send` for the
@@ -210,7 +255,8 @@ pub(super) fn spawn<S: ServerHandler, T: Transport<RoleServer> + 'static>(
     end: CancellationToken,
 ) {
     span::spawn(async move {
-        let serving = serve_server_with_ct::<_, _, _, TransportAdapterIdentity>(handler, transport, end);
+        let serving =
+            serve_server_with_ct::<_, _, _, TransportAdapterIdentity>(handler, transport, end);
         match serving.await {
             Ok(running) => {
                 if let Err(error) = running.waiting().await {
@@ -233,7 +279,12 @@ impl Stream {
             let message = self.outbound.recv().await?;
             if !answers_opening(&message) {
                 let mut event = Vec::new();
-                write_event(&mut event, None, "message", &serde_json::to_vec(&message).ok()?);
+                write_event(
+                    &mut event,
+                    None,
+                    "message",
+                    &serde_json::to_vec(&message).ok()?,
+                );
                 return Some(event.into());
             }
         }

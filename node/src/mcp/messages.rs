@@ -98,7 +98,10 @@ pub(super) async fn call(
     let verdict = match name {
         "send_message" => {
             let (request, (reply, answer)) = (read(arguments)?, Reply::channel());
-            app.core.messages.send(&caller.principal, request, None, reply).await;
+            app.core
+                .messages
+                .send(&caller.principal, request, None, reply)
+                .await;
             return Ok(Json::of(&answer.await?));
         }
         "wait_messages" => {
@@ -111,7 +114,10 @@ pub(super) async fn call(
     };
     let (agent, message) = (caller.acting()?.id, id::<OfMessage, _>(arguments)?);
     let (reply, answer) = Reply::channel();
-    app.core.messages.settle(agent, message, verdict, reply).await;
+    app.core
+        .messages
+        .settle(agent, message, verdict, reply)
+        .await;
     Ok(status_of(&answer.await?))
 }
 
@@ -122,15 +128,28 @@ async fn wait(
     gone: &CancellationToken,
 ) -> Result<Vec<Message>, Refused> {
     let agent = caller.acting()?.id;
-    let seconds = request.wait_seconds.unwrap_or(WAIT_SECONDS_MAX).clamp(0.0, WAIT_SECONDS_MAX);
-    let limit = request.limit.unwrap_or(MESSAGES_DEFAULT).min(app.config.limits.mailbox_window_max).max(1);
+    let seconds = request
+        .wait_seconds
+        .unwrap_or(WAIT_SECONDS_MAX)
+        .clamp(0.0, WAIT_SECONDS_MAX);
+    let limit = request
+        .limit
+        .unwrap_or(MESSAGES_DEFAULT)
+        .min(app.config.limits.mailbox_window_max)
+        .max(1);
     app.core.cluster_usage.may_open_stream(&caller.principal)?;
-    let waiting = app.core.connections.waiting(&caller.principal, "messages", app.closing.child_token());
+    let waiting =
+        app.core
+            .connections
+            .waiting(&caller.principal, "messages", app.closing.child_token());
     let mut deadline = std::pin::pin!(tokio::time::sleep(Duration::from_secs_f64(seconds)));
     let receiver = app.core.mailboxes.receiver(agent).await;
     loop {
         let now_ms = app.core.environment.monotonic_ms();
-        let permit = app.admission.store_permit(caller.principal.tenant, Some(0), now_ms).await?;
+        let permit = app
+            .admission
+            .store_permit(caller.principal.tenant, Some(0), now_ms)
+            .await?;
         // The deadline must not cancel a fetch, which may have used up a message that is sent at most once.
         let messages = receiver.fetch(limit).await?;
         drop(permit);

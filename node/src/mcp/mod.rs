@@ -96,7 +96,14 @@ pub fn routes(routes: Routes, app: &Arc<App>) -> Routes {
     };
     // Tool calls take their own store permits.
     targets::routes(routes, &mcp)
-        .area("mcp", Needs { form: needs::Form::Own, output: Some(Output::OfAnyClaim), ..Needs::PLAIN })
+        .area(
+            "mcp",
+            Needs {
+                form: needs::Form::Own,
+                output: Some(Output::OfAnyClaim),
+                ..Needs::PLAIN
+            },
+        )
         .route("/mcp", serve(Endpoint::Streamable))
         .route("/mcp/sse", serve(Endpoint::LegacyStream))
         .route("/mcp/messages/{*session}", serve(Endpoint::LegacyMessages))
@@ -119,7 +126,13 @@ impl Mcp {
         );
         let sessions = Sessions::new(app.clone(), manager);
         let hosts = Hosts::new(&app.config.mcp.allowed_hosts, &app.config.http.listen);
-        Self { service, sessions, legacy: LegacySessions::new(app.clone()), hosts, app }
+        Self {
+            service,
+            sessions,
+            legacy: LegacySessions::new(app.clone()),
+            hosts,
+            app,
+        }
     }
 
     async fn serve(&self, mut request: Request<Bytes>, endpoint: Endpoint) -> Response<Body> {
@@ -210,15 +223,31 @@ impl Mcp {
         if kind == Kind::Initialize {
             request.extensions_mut().insert(opened.clone());
         }
-        let id = request.headers().get(SESSION_ID).and_then(|id| id.to_str().ok()).map(str::to_owned);
-        if let Some(Ok(inner)) = id.as_deref().and_then(resuming::inner).map(HeaderValue::from_str) {
+        let id = request
+            .headers()
+            .get(SESSION_ID)
+            .and_then(|id| id.to_str().ok())
+            .map(str::to_owned);
+        if let Some(Ok(inner)) = id
+            .as_deref()
+            .and_then(resuming::inner)
+            .map(HeaderValue::from_str)
+        {
             request.headers_mut().insert(SESSION_ID, inner);
         }
         let method = request.method().clone();
-        let mut response = self.service.handle(request.map(Full::new)).await.map(Body::new);
-        let inner = response.headers().get(SESSION_ID).and_then(|id| id.to_str().ok());
-        if let Some(Ok(id)) =
-            inner.and_then(|inner| self.sessions.keep(inner, &opened)).map(HeaderValue::try_from)
+        let mut response = self
+            .service
+            .handle(request.map(Full::new))
+            .await
+            .map(Body::new);
+        let inner = response
+            .headers()
+            .get(SESSION_ID)
+            .and_then(|id| id.to_str().ok());
+        if let Some(Ok(id)) = inner
+            .and_then(|inner| self.sessions.keep(inner, &opened))
+            .map(HeaderValue::try_from)
         {
             response.headers_mut().insert(SESSION_ID, id);
         }
@@ -237,13 +266,16 @@ impl Mcp {
     }
 
     fn check_host_and_origin(&self, head: &Parts) -> Result<(), Refusal> {
-        self.hosts.check(head, self.app.core.environment.monotonic_ms())?;
-        let origin = head.headers.get(ORIGIN).map(|value| value.to_str().unwrap_or("null"));
+        self.hosts
+            .check(head, self.app.core.environment.monotonic_ms())?;
+        let origin = head
+            .headers
+            .get(ORIGIN)
+            .map(|value| value.to_str().unwrap_or("null"));
         if self.app.origins.allows(origin) {
             return Ok(());
         }
-        let message =
-            "the page's Origin is not allowed. The operator can add the origin to the setting `http.origins`";
+        let message = "the page's Origin is not allowed. The operator can add the origin to the setting `http.origins`";
         Err(Refusal::saying(ErrorCode::Forbidden, message))
     }
 
@@ -255,14 +287,18 @@ impl Mcp {
     ) -> Result<(Request<Bytes>, Caller), Box<Response<Body>>> {
         let refuse = |refusal: &Refusal| Box::new(refused(refusal));
         let (head, body) = request.into_parts();
-        self.check_host_and_origin(&head).map_err(|refusal| refuse(&refusal))?;
+        self.check_host_and_origin(&head)
+            .map_err(|refusal| refuse(&refusal))?;
         let mut request = Request::from_parts(head, body);
         let from = request
             .extensions()
             .get::<Origin>()
             .cloned()
             .ok_or_else(|| refuse(&ErrorCode::Internal.into()))?;
-        let choice = request.headers().get("x-agent-id").map(|value| value.to_str().unwrap_or("?"));
+        let choice = request
+            .headers()
+            .get("x-agent-id")
+            .map(|value| value.to_str().unwrap_or("?"));
         let secret = presented_secret(request.headers());
         let caller = self.app.auth.caller(secret.as_ref(), choice, from.address).await.map_err(|refusal| {
             if self.app.auth.is_operator(secret.as_ref(), from.address) {
@@ -272,14 +308,26 @@ impl Mcp {
             refuse(&refusal)
         })?;
         caller.acting().map_err(|refusal| refuse(&refusal))?;
-        caller.principal.require(Scope::Connect).map_err(|refusal| refuse(&refusal))?;
-        if let Err(refusal) =
-            self.app.core.cluster_usage.take_request(caller.principal.credential, caller.principal.tenant)
+        caller
+            .principal
+            .require(Scope::Connect)
+            .map_err(|refusal| refuse(&refusal))?;
+        if let Err(refusal) = self
+            .app
+            .core
+            .cluster_usage
+            .take_request(caller.principal.credential, caller.principal.tenant)
         {
             let in_session = endpoint == Endpoint::Streamable
                 && generation_of(request.headers()) == McpGeneration::Sessions;
-            let call = if in_session { envelope::refused_call(request.body(), &refusal) } else { None };
-            let Some(answer) = call else { return Err(refuse(&refusal)) };
+            let call = if in_session {
+                envelope::refused_call(request.body(), &refusal)
+            } else {
+                None
+            };
+            let Some(answer) = call else {
+                return Err(refuse(&refusal));
+            };
             let form = form::choose(&Method::POST, request.headers_mut());
             return Err(Box::new(form::fit(answer, form).await));
         }
@@ -319,12 +367,12 @@ impl Mcp {
 /// The events of rmcp's response. `held` is dropped with them.
 fn events_in<T>(body: Body, held: T) -> impl Stream<Item = Bytes> {
     // rmcp emits only complete events.
-    body.into_data_stream().scan(held, |_held, events| ready(events.ok())).map(|events| {
-        match one_line(&events) {
+    body.into_data_stream()
+        .scan(held, |_held, events| ready(events.ok()))
+        .map(|events| match one_line(&events) {
             Cow::Borrowed(_) => events,
             Cow::Owned(escaped) => escaped.into(),
-        }
-    })
+        })
 }
 
 fn service_config(app: &App) -> StreamableHttpServerConfig {
@@ -351,7 +399,9 @@ fn may_wait(body: &[u8]) -> bool {
 }
 
 fn generation_of(headers: &HeaderMap) -> McpGeneration {
-    let version = headers.get(VERSION).and_then(|version| version.to_str().ok());
+    let version = headers
+        .get(VERSION)
+        .and_then(|version| version.to_str().ok());
     // Versions are dates and compare as text. rmcp rejects anything else.
     let is_date = |version: &str| version.starts_with(|first: char| first.is_ascii_digit());
     match version {

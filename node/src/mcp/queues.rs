@@ -64,7 +64,8 @@ pub(super) const TOOLS: &[Entry] = &[
         name: "renew_task",
         description: "Say that you are still working on a task that you claimed.",
         arguments: || {
-            let message = json!({ "type": "string", "description": "What you are doing, for the client." });
+            let message =
+                json!({ "type": "string", "description": "What you are doing, for the client." });
             waiting_arguments(json!({ "message": message }))
         },
         changes: true,
@@ -128,10 +129,16 @@ pub(super) async fn call(
     let task = || id::<OfTask, _>(arguments);
     Ok(match name {
         "claim_task" => {
-            let Claim { capability, wait_seconds } = read(arguments)?;
+            let Claim {
+                capability,
+                wait_seconds,
+            } = read(arguments)?;
             let request = WorkRequest {
-                capabilities: capability.filter(|name| !name.trim().is_empty()).map(|name| vec![name]),
-                wait_ms: wait_seconds.map(|seconds| (seconds.clamp(0.0, WAIT_SECONDS_MAX) * 1_000.0) as i64),
+                capabilities: capability
+                    .filter(|name| !name.trim().is_empty())
+                    .map(|name| vec![name]),
+                wait_ms: wait_seconds
+                    .map(|seconds| (seconds.clamp(0.0, WAIT_SECONDS_MAX) * 1_000.0) as i64),
                 lease_ms: Some(LEASE_MS),
                 ..WorkRequest::default()
             };
@@ -149,7 +156,11 @@ pub(super) async fn call(
                 .core
                 .tasks
                 .submitter
-                .create_with_key(caller.acting()?, read(arguments)?, idempotency_key.as_deref())
+                .create_with_key(
+                    caller.acting()?,
+                    read(arguments)?,
+                    idempotency_key.as_deref(),
+                )
                 .await?;
             Json::of(&NewTask::of(app, &task).await)
         }

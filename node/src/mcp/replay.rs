@@ -51,7 +51,10 @@ impl Replay {
                 Err(RecvError::Closed) => return,
             };
             for event in &mut self.kept.lock().events {
-                if ids.as_ref().is_none_or(|ids| !event.subjects.is_disjoint(ids)) {
+                if ids
+                    .as_ref()
+                    .is_none_or(|ids| !event.subjects.is_disjoint(ids))
+                {
                     event.message.message = None;
                 }
             }
@@ -59,7 +62,10 @@ impl Replay {
     }
 
     pub fn new(environment: Environment) -> Self {
-        Self { environment, kept: Mutex::default() }
+        Self {
+            environment,
+            kept: Mutex::default(),
+        }
     }
 }
 
@@ -73,7 +79,12 @@ impl EventStore for Replay {
         // Unguessable, so knowing an id proves that the client received the event.
         let random: [u8; 16] = self.environment.random();
         let id = hex(&random);
-        let text = event.message.as_deref().map(serde_json::to_vec).transpose()?.unwrap_or_default();
+        let text = event
+            .message
+            .as_deref()
+            .map(serde_json::to_vec)
+            .transpose()?
+            .unwrap_or_default();
         let bytes = text.len();
         if bytes > EVENT_BYTES_MAX {
             return Ok(id);
@@ -83,17 +94,31 @@ impl EventStore for Replay {
         message.event_id = Some(id.clone());
         let mut kept = self.kept.lock();
         kept.bytes += bytes;
-        kept.events.push_back(Event { id: id.clone(), stream: stream_id.into(), message, subjects, bytes });
+        kept.events.push_back(Event {
+            id: id.clone(),
+            stream: stream_id.into(),
+            message,
+            subjects,
+            bytes,
+        });
         while kept.events.len() > EVENTS_MAX || kept.bytes > BYTES_MAX {
-            let Some(oldest) = kept.events.pop_front() else { break };
+            let Some(oldest) = kept.events.pop_front() else {
+                break;
+            };
             kept.bytes -= oldest.bytes;
         }
         Ok(id)
     }
 
-    async fn replay_events_after(&self, last_event_id: &str) -> Result<EventStream, EventStoreError> {
+    async fn replay_events_after(
+        &self,
+        last_event_id: &str,
+    ) -> Result<EventStream, EventStoreError> {
         let kept = self.kept.lock();
-        let at = kept.events.iter().position(|event| event.id == last_event_id);
+        let at = kept
+            .events
+            .iter()
+            .position(|event| event.id == last_event_id);
         let at = at.ok_or("cannot resume the stream, because the event in the Last-Event-ID header is unknown or has expired")?;
         let stream = &kept.events[at].stream;
         let later: Vec<ServerSseMessage> = kept

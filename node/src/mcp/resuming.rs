@@ -35,14 +35,21 @@ pub(super) struct Ids {
 impl Ids {
     pub fn new(cluster: Arc<dyn Cluster>, environment: &Environment) -> Self {
         // A standalone node may have no unique name.
-        let process =
-            if cluster.is_alone() { mark(&environment.random::<16>()) } else { mark_of(cluster.me()) };
+        let process = if cluster.is_alone() {
+            mark(&environment.random::<16>())
+        } else {
+            mark_of(cluster.me())
+        };
         Self { cluster, process }
     }
 
     /// The client-facing session id.
     pub fn of(&self, inner: &str, agent: AgentId) -> String {
-        format!("{}-{}-{inner}", self.process, owner(&self.process, inner, agent))
+        format!(
+            "{}-{}-{inner}",
+            self.process,
+            owner(&self.process, inner, agent)
+        )
     }
 
     /// Whether this process issued the id.
@@ -52,11 +59,17 @@ impl Ids {
 
     /// Whether a process that has since exited issued it to this agent.
     pub fn is_left(&self, id: &str, agent: AgentId) -> bool {
-        let Some((process, shown, inner)) = parts(id) else { return false };
+        let Some((process, shown, inner)) = parts(id) else {
+            return false;
+        };
         let members = self.cluster.members();
         let members = members.borrow();
-        let lives =
-            |process: &str| members.nodes.iter().any(|node| !node.suspect && mark_of(&node.key) == process);
+        let lives = |process: &str| {
+            members
+                .nodes
+                .iter()
+                .any(|node| !node.suspect && mark_of(&node.key) == process)
+        };
         process != self.process && shown == owner(process, inner, agent) && !lives(process)
     }
 }
@@ -70,8 +83,12 @@ pub(super) fn inner(id: &str) -> Option<&str> {
 fn parts(id: &str) -> Option<(&str, &str, &str)> {
     let mut parts = id.splitn(3, '-');
     let (process, owner, inner) = (parts.next()?, parts.next()?, parts.next()?);
-    let is_hex = |text: &str| text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'));
-    let fits = process.len() == MARK_CHARS && owner.len() == MARK_CHARS && inner.len() == INNER_CHARS;
+    let is_hex = |text: &str| {
+        text.bytes()
+            .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'))
+    };
+    let fits =
+        process.len() == MARK_CHARS && owner.len() == MARK_CHARS && inner.len() == INNER_CHARS;
     (fits && is_hex(id)).then_some((process, owner, inner))
 }
 
@@ -93,7 +110,8 @@ fn mark(bytes: &[u8]) -> String {
 pub(super) fn opening(version: &str, head: Parts) -> Option<ClientJsonRpcMessage> {
     let client = json!({ "name": "resumed", "version": "0" });
     let params = json!({ "protocolVersion": version, "capabilities": {}, "clientInfo": client });
-    let message = json!({ "jsonrpc": "2.0", "id": OPENING_ID, "method": "initialize", "params": params });
+    let message =
+        json!({ "jsonrpc": "2.0", "id": OPENING_ID, "method": "initialize", "params": params });
     let mut message = serde_json::from_value(message).ok()?;
     sent_with(&mut message, head);
     Some(message)

@@ -48,11 +48,16 @@ pub(super) fn shows(principal: &Principal) -> Option<AgentId> {
 
 impl SessionlessPresence {
     pub fn new(app: Arc<App>) -> Self {
-        Self { app, lately: Mutex::default() }
+        Self {
+            app,
+            lately: Mutex::default(),
+        }
     }
 
     pub async fn note(&self, principal: &Principal) {
-        let Some(agent) = shows(principal) else { return };
+        let Some(agent) = shows(principal) else {
+            return;
+        };
         let heard_at_ms = self.app.core.environment.monotonic_ms();
         {
             let mut lately = self.lately.lock();
@@ -63,7 +68,11 @@ impl SessionlessPresence {
             if lately.len() >= NOTED_MAX {
                 return;
             }
-            let sign = Sign { principal: principal.clone(), heard_at_ms, appearance: None };
+            let sign = Sign {
+                principal: principal.clone(),
+                heard_at_ms,
+                appearance: None,
+            };
             lately.insert(principal.credential, sign);
         }
         let appearance = appear(&self.app, agent).await;
@@ -83,11 +92,18 @@ impl SessionlessPresence {
         let core = &self.app.core;
         let (now, now_ms) = (core.environment.now(), core.environment.monotonic_ms());
         let silence_max_ms = self.app.config.limits.socket_idle_timeout_ms;
-        self.lately.lock().retain(|_, Sign { principal, heard_at_ms, .. }| {
-            now_ms.saturating_sub(*heard_at_ms) < silence_max_ms
-                && principal.expires_at.is_none_or(|end| end > now)
-                && !core.connections.has_ended(principal)
-                && !core.is_draining()
-        });
+        self.lately.lock().retain(
+            |_,
+             Sign {
+                 principal,
+                 heard_at_ms,
+                 ..
+             }| {
+                now_ms.saturating_sub(*heard_at_ms) < silence_max_ms
+                    && principal.expires_at.is_none_or(|end| end > now)
+                    && !core.connections.has_ended(principal)
+                    && !core.is_draining()
+            },
+        );
     }
 }

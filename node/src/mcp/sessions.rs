@@ -79,20 +79,25 @@ impl Session {
             session.appear().await;
         }
         let weak: Weak<Self> = Arc::downgrade(&session);
-        let _once = session.registered.set(app.core.connections.register(&caller.principal, weak));
+        let _once = session
+            .registered
+            .set(app.core.connections.register(&caller.principal, weak));
         Some(session)
     }
 
     /// Records activity and brings the agent back online if needed.
     async fn heard(&self) {
-        self.heard_at_ms.store(self.app.core.environment.monotonic_ms(), Ordering::Relaxed);
+        self.heard_at_ms
+            .store(self.app.core.environment.monotonic_ms(), Ordering::Relaxed);
         if self.appearance.lock().is_none() {
             self.appear().await;
         }
     }
 
     async fn appear(&self) {
-        let Some(appearance) = appear(&self.app, self.agent).await else { return };
+        let Some(appearance) = appear(&self.app, self.agent).await else {
+            return;
+        };
         let mut place = self.appearance.lock();
         if place.is_none() && !self.ended.load(Ordering::Acquire) {
             *place = Some(appearance);
@@ -210,20 +215,38 @@ impl Sessions {
         caller: &Caller,
         request: &Request<Bytes>,
     ) -> Result<Arc<Session>, Refusal> {
-        let is_left = caller.principal.agent.is_some_and(|agent| self.ids.is_left(id, agent));
+        let is_left = caller
+            .principal
+            .agent
+            .is_some_and(|agent| self.ids.is_left(id, agent));
         if !is_left {
             return Err(ErrorCode::NotFound.into());
         }
-        self.app.core.cluster_usage.may_open_stream(&caller.principal)?;
+        self.app
+            .core
+            .cluster_usage
+            .may_open_stream(&caller.principal)?;
         let (sessions, id, head) = (self.clone(), id.to_owned(), request.clone().into_parts().0);
         // Spawned, so that a disconnect cannot leave a half-initialised session.
         let taken = span::spawn(async move {
-            let beginning = sessions.beginning.lock().entry(id.clone()).or_default().clone();
-            let session = beginning.get_or_init(|| sessions.begin_again(&id, head)).await.clone();
+            let beginning = sessions
+                .beginning
+                .lock()
+                .entry(id.clone())
+                .or_default()
+                .clone();
+            let session = beginning
+                .get_or_init(|| sessions.begin_again(&id, head))
+                .await
+                .clone();
             sessions.beginning.lock().remove(&id);
             session
         });
-        taken.await.ok().flatten().ok_or_else(|| ErrorCode::NotFound.into())
+        taken
+            .await
+            .ok()
+            .flatten()
+            .ok_or_else(|| ErrorCode::NotFound.into())
     }
 
     /// Recreates a session under its old id, as if the client had sent `initialize`.
@@ -235,16 +258,24 @@ impl Sessions {
             return None;
         }
         let inner: SessionId = inner(id)?.into();
-        let version = head.headers.get(VERSION).and_then(|version| version.to_str().ok());
+        let version = head
+            .headers
+            .get(VERSION)
+            .and_then(|version| version.to_str().ok());
         let version = version.unwrap_or(VERSION_DEFAULT).to_owned();
         let opened = Opened::default();
         head.extensions.insert(opened.clone());
         let opening = opening(&version, head)?;
-        let RestoreOutcome::Restored(transport) = self.manager.restore_session(inner.clone()).await.ok()?
+        let RestoreOutcome::Restored(transport) =
+            self.manager.restore_session(inner.clone()).await.ok()?
         else {
             return None;
         };
-        legacy::spawn(AgentTools::new(self.app.clone(), false), transport, self.app.closing.child_token());
+        legacy::spawn(
+            AgentTools::new(self.app.clone(), false),
+            transport,
+            self.app.closing.child_token(),
+        );
         let begun = self.manager.initialize_session(&inner, opening).await;
         let Some(session) = opened.0.get().filter(|_| begun.is_ok()) else {
             self.close(id).await;

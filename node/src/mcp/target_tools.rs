@@ -17,8 +17,8 @@ use muster_protocol::tasks::record::questions::Question;
 use muster_protocol::tasks::record::{Task, TaskStatus};
 use rmcp::model::{
     CacheScope, CallToolRequestParams, CallToolResponse, CancelTaskParams, CreateTaskResult,
-    ElicitationSchema, GetTaskParams, GetTaskResult, Implementation, ListToolsResult, PaginatedRequestParams,
-    ServerCapabilities, ServerConfig, UpdateTaskParams,
+    ElicitationSchema, GetTaskParams, GetTaskResult, Implementation, ListToolsResult,
+    PaginatedRequestParams, ServerCapabilities, ServerConfig, UpdateTaskParams,
 };
 use rmcp::service::RequestContext;
 use rmcp::{ErrorData, RoleServer, ServerHandler};
@@ -61,14 +61,25 @@ impl Caller {
         let _permit = self.client.store_permit(None).await?;
         let mut schemas = BTreeMap::new();
         for target in &self.targets {
-            schemas.extend(schema_of(&self.client, target).await?.map(|schema| (target.as_str(), schema)));
+            schemas.extend(
+                schema_of(&self.client, target)
+                    .await?
+                    .map(|schema| (target.as_str(), schema)),
+            );
         }
         Ok(schemas)
     }
 }
 
 async fn schema_of(client: &Client, target: &str) -> Result<Option<Json>, Refusal> {
-    Box::pin(client.app.core.conversations.input_schema(client.party.sender()?, &Target::of(target))).await
+    Box::pin(
+        client
+            .app
+            .core
+            .conversations
+            .input_schema(client.party.sender()?, &Target::of(target)),
+    )
+    .await
 }
 
 pub(super) struct TargetTools;
@@ -78,7 +89,8 @@ type TransportContext = (Caller, Option<envelope::Arguments>, Span);
 
 fn sent(context: &RequestContext<RoleServer>) -> Result<&TransportContext, ErrorData> {
     let head = context.extensions.get::<http::request::Parts>();
-    head.and_then(|head| head.extensions.get()).ok_or_else(|| error(ErrorCode::Internal.into()))
+    head.and_then(|head| head.extensions.get())
+        .ok_or_else(|| error(ErrorCode::Internal.into()))
 }
 
 fn error(refusal: Refusal) -> ErrorData {
@@ -94,16 +106,24 @@ fn error(refusal: Refusal) -> ErrorData {
 /// The mapping's JSON as rmcp's type for it.
 fn typed<T: DeserializeOwned>(object: &Object) -> Result<T, Refusal> {
     serde_json::from_slice(&object.encode()).map_err(|why| {
-        Refusal::saying(ErrorCode::Internal, format!("cannot build a valid MCP result: {why}"))
+        Refusal::saying(
+            ErrorCode::Internal,
+            format!("cannot build a valid MCP result: {why}"),
+        )
     })
 }
 
 fn is_form(schema: &Json) -> bool {
-    schema.parse::<ElicitationSchema>().is_ok_and(|schema| !schema.properties.is_empty())
+    schema
+        .parse::<ElicitationSchema>()
+        .is_ok_and(|schema| !schema.properties.is_empty())
 }
 
 /// Runs a method in its request's span. rmcp sends no response when a handler panics.
-async fn run<T>(span: Span, method: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+async fn run<T>(
+    span: Span,
+    method: impl Future<Output = Result<T, Refusal>>,
+) -> Result<T, Refusal> {
     span.instrument(contained(Box::pin(method))).await?
 }
 
@@ -115,7 +135,13 @@ async fn enter(client: &Client, target: &str, sent: &Object) -> Result<Start, Re
         let open: Vec<Question> = task.questions().cloned().collect();
         let first = first_for(&open, client.respondent());
         let answer = |question: &Question| {
-            Some(text_answer(question, arguments.text.as_ref().filter(|_| first == Some(question))?))
+            Some(text_answer(
+                question,
+                arguments
+                    .text
+                    .as_ref()
+                    .filter(|_| first == Some(question))?,
+            ))
         };
         return client.answer_open(task.id, None, answer).await;
     }
@@ -136,13 +162,22 @@ async fn call(
     sent: &Object,
     context: &RequestContext<RoleServer>,
 ) -> Result<CallToolResponse, Refusal> {
-    let has_tasks = context.client_capabilities().is_some_and(|capabilities| capabilities.supports_tasks());
+    let has_tasks = context
+        .client_capabilities()
+        .is_some_and(|capabilities| capabilities.supports_tasks());
     let start = Box::pin(enter(client, target, sent)).await?;
     let id = start.task;
     let deadline = async {
-        _ = tokio::time::timeout(if has_tasks { TASK_AFTER } else { WAIT_MAX }, context.ct.cancelled()).await
+        _ = tokio::time::timeout(
+            if has_tasks { TASK_AFTER } else { WAIT_MAX },
+            context.ct.cancelled(),
+        )
+        .await
     };
-    let output = match Following::new(client.clone(), start, Silent).wait(deadline).await {
+    let output = match Following::new(client.clone(), start, Silent)
+        .wait(deadline)
+        .await
+    {
         // The task goes on, and the client can wait for it on another node.
         Err(refusal) if refusal.code.retryable() => {
             return Ok(match has_tasks {
@@ -152,23 +187,41 @@ async fn call(
         }
         output => output?,
     };
-    if has_tasks && output.ending().is_none_or(|ending| ending.status != TaskStatus::Completed) {
+    if has_tasks
+        && output
+            .ending()
+            .is_none_or(|ending| ending.status != TaskStatus::Completed)
+    {
         let task = client.task(id).await?;
         // Only `tasks/get` can tell that tries or time ran out.
-        if output.ending().is_none() || task.queue.as_ref().is_some_and(|record| record.is_dead_letter) {
+        if output.ending().is_none()
+            || task
+                .queue
+                .as_ref()
+                .is_some_and(|record| record.is_dead_letter)
+        {
             return created(&task);
         }
     }
-    Ok(CallToolResponse::Complete(typed(&mcp::result(id, &output))?))
+    Ok(CallToolResponse::Complete(typed(&mcp::result(
+        id, &output,
+    ))?))
 }
 
 fn created(task: &Task) -> Result<CallToolResponse, Refusal> {
-    Ok(CallToolResponse::Task(CreateTaskResult::new(typed(&mcp::task_head(task))?)))
+    Ok(CallToolResponse::Task(CreateTaskResult::new(typed(
+        &mcp::task_head(task),
+    )?)))
 }
 
 impl ServerHandler for TargetTools {
     fn get_info(&self) -> ServerConfig {
-        let mut info = ServerConfig::new(ServerCapabilities::builder().enable_tools().enable_tasks().build());
+        let mut info = ServerConfig::new(
+            ServerCapabilities::builder()
+                .enable_tools()
+                .enable_tasks()
+                .build(),
+        );
         info.server_info = Implementation::new("muster", env!("CARGO_PKG_VERSION"));
         info
     }
@@ -198,13 +251,16 @@ impl ServerHandler for TargetTools {
         context: RequestContext<RoleServer>,
     ) -> Result<CallToolResponse, ErrorData> {
         let (Caller { client, targets }, arguments, span) = sent(&context)?;
-        let target = mcp::target_of(targets, &request.name)
-            .ok_or_else(|| ErrorData::invalid_params(format!("unknown tool {}", request.name), None))?;
+        let target = mcp::target_of(targets, &request.name).ok_or_else(|| {
+            ErrorData::invalid_params(format!("unknown tool {}", request.name), None)
+        })?;
         let arguments = Object::of(arguments.as_ref().map(|arguments| &arguments.0));
         let span = span.with_trace(context.meta.get_traceparent().and_then(TraceParent::parse));
         let called = run(span, call(client, target, &arguments, &context)).await;
         called.or_else(|refusal| {
-            typed(&mcp::refused_call(&refusal)).map(CallToolResponse::Complete).map_err(error)
+            typed(&mcp::refused_call(&refusal))
+                .map(CallToolResponse::Complete)
+                .map_err(error)
         })
     }
 
@@ -217,8 +273,11 @@ impl ServerHandler for TargetTools {
         let get = async {
             let _permit = client.store_permit(None).await?;
             let task = client.task_named(&request.task_id).await?;
-            let output =
-                if mcp::needs_output(&task) { client.signed_output(&task).await? } else { Output::default() };
+            let output = if mcp::needs_output(&task) {
+                client.signed_output(&task).await?
+            } else {
+                Output::default()
+            };
             typed(&mcp::task(&task, &output, client.respondent(), is_form)).map(GetTaskResult::new)
         };
         run(*span, get).await.map_err(error)
@@ -239,8 +298,13 @@ impl ServerHandler for TargetTools {
                     .has(&question.id)
                     .then(|| mcp::elicited(question, &responses.object(&question.id), is_form))
             };
-            task.questions().filter_map(answer).try_for_each(|answer| answer.map(drop))?;
-            client.answer_open(task.id, None, |question| answer(question)?.ok()).await.map(drop)
+            task.questions()
+                .filter_map(answer)
+                .try_for_each(|answer| answer.map(drop))?;
+            client
+                .answer_open(task.id, None, |question| answer(question)?.ok())
+                .await
+                .map(drop)
         };
         run(*span, Box::pin(update)).await.map_err(error)
     }
@@ -253,7 +317,10 @@ impl ServerHandler for TargetTools {
         let (Caller { client, .. }, _, span) = sent(&context)?;
         let cancel = async {
             let _permit = client.store_permit(Some(0)).await?;
-            match client.cancel(client.task_named(&request.task_id).await?.id).await {
+            match client
+                .cancel(client.task_named(&request.task_id).await?.id)
+                .await
+            {
                 Err(refusal) if !is_too_late(&refusal) => Err(refusal),
                 _ => Ok(()),
             }

@@ -49,28 +49,52 @@ pub(super) fn routes(routes: Routes, mcp: &Arc<Mcp>) -> Routes {
             .filter(|target| !target.is_empty())
             .map(str::to_owned)
             .collect();
-        let caller = Caller { client: Arc::new(client), targets };
-        let mut response = Box::pin(serve(&service, caller, Request::from_parts(head, body))).await?;
+        let caller = Caller {
+            client: Arc::new(client),
+            targets,
+        };
+        let mut response =
+            Box::pin(serve(&service, caller, Request::from_parts(head, body))).await?;
         response.extensions_mut().insert(OwnForm);
         Ok::<_, Refused>(response)
     };
     routes
-        .area("mcp-tools", Needs { refused: Some(envelope::refused), duration: Duration::Long, ..DOOR })
+        .area(
+            "mcp-tools",
+            Needs {
+                refused: Some(envelope::refused),
+                duration: Duration::Long,
+                ..DOOR
+            },
+        )
         .route("/mcp/tools/{targets}", post(boxed(handler)))
 }
 
-async fn serve(service: &Service, caller: Caller, mut request: Request<Bytes>) -> Result<Response, Refusal> {
+async fn serve(
+    service: &Service,
+    caller: Caller,
+    mut request: Request<Bytes>,
+) -> Result<Response, Refusal> {
     let client = caller.client.clone();
     client.admit_stream()?;
-    caller.targets.iter().try_for_each(|target| client.target(target).map(drop))?;
+    caller
+        .targets
+        .iter()
+        .try_for_each(|target| client.target(target).map(drop))?;
     let generation = if generation_of(request.headers()) == McpGeneration::Stateless {
         McpGeneration::Tasks
     } else {
         McpGeneration::Sessions
     };
     let form = form::choose(&Method::POST, request.headers_mut());
-    let kind = match envelope::check(&mut request, generation, client.app.config.limits.json_depth_max) {
-        Ok(Kind::Unknown) => return Ok(form::fit(envelope::unknown_method(request.body()), form).await),
+    let kind = match envelope::check(
+        &mut request,
+        generation,
+        client.app.config.limits.json_depth_max,
+    ) {
+        Ok(Kind::Unknown) => {
+            return Ok(form::fit(envelope::unknown_method(request.body()), form).await);
+        }
         Ok(kind) => kind,
         Err(response) => return Ok(*response),
     };
@@ -79,13 +103,20 @@ async fn serve(service: &Service, caller: Caller, mut request: Request<Bytes>) -
     }
     // The request's shares are not held while a call waits.
     let arguments = std::mem::take(request.extensions_mut()).remove::<envelope::Arguments>();
-    request.extensions_mut().insert((caller, arguments, Span::current()));
+    request
+        .extensions_mut()
+        .insert((caller, arguments, Span::current()));
     request.headers_mut().remove(SESSION_ID);
-    let response = form::fit(service.handle(request.map(Full::new)).await.map(Body::new), form).await;
+    let response = form::fit(
+        service.handle(request.map(Full::new)).await.map(Body::new),
+        form,
+    )
+    .await;
     if !form::is_stream(response.headers()) {
         return Ok(response);
     }
-    let mut response = response.map(|body| Body::from_stream(events_in(body, ()).map(Ok::<_, Infallible>)));
+    let mut response =
+        response.map(|body| Body::from_stream(events_in(body, ()).map(Ok::<_, Infallible>)));
     event_stream::set_headers(response.headers_mut());
     Ok(response)
 }

@@ -16,9 +16,9 @@ use muster_protocol::tasks::outcome::{Closing, Completion, Failure, HiringFailur
 use muster_protocol::tasks::record::{Ending, TaskView};
 use parking_lot::Mutex;
 use rmcp::model::{
-    CacheScope, CallToolRequestParams, CallToolResponse, CallToolResult, ContentBlock, Implementation,
-    InitializeRequestParams, InitializeResult, ListToolsResult, PaginatedRequestParams, ServerCapabilities,
-    ServerConfig, Tool,
+    CacheScope, CallToolRequestParams, CallToolResponse, CallToolResult, ContentBlock,
+    Implementation, InitializeRequestParams, InitializeResult, ListToolsResult,
+    PaginatedRequestParams, ServerCapabilities, ServerConfig, Tool,
 };
 use rmcp::service::RequestContext;
 use rmcp::{ErrorData, RoleServer, ServerHandler};
@@ -119,7 +119,9 @@ const TOOLS: &[Entry] = &[
         name: "complete_task",
         description: "Complete a task with its output. This ends its stream.",
         arguments: || {
-            task_arguments(&json!({ "output": { "description": "Any JSON value." }, "attempt": attempt() }))
+            task_arguments(
+                &json!({ "output": { "description": "Any JSON value." }, "attempt": attempt() }),
+            )
         },
         changes: true,
     },
@@ -171,12 +173,17 @@ fn hiring_arguments(more: &Value) -> Value {
 
 pub(super) fn with_id(name: &str, description: &str, more: &Value) -> Value {
     let mut properties = more.as_object().cloned().unwrap_or_default();
-    properties.insert(name.into(), json!({ "type": "string", "description": description }));
+    properties.insert(
+        name.into(),
+        json!({ "type": "string", "description": description }),
+    );
     json!({ "type": "object", "required": [name], "properties": properties })
 }
 
 fn entries() -> impl Iterator<Item = &'static Entry> {
-    [TOOLS, queues::TOOLS, callers::TOOLS, messages::TOOLS].into_iter().flatten()
+    [TOOLS, queues::TOOLS, callers::TOOLS, messages::TOOLS]
+        .into_iter()
+        .flatten()
 }
 
 fn tool(entry: &Entry) -> Tool {
@@ -200,15 +207,22 @@ pub(super) type Outcome = Result<Json, Refused>;
 impl AgentTools {
     #[must_use]
     pub fn new(app: Arc<App>, is_shown: bool) -> Self {
-        Self { app, is_shown, session: Mutex::default() }
+        Self {
+            app,
+            is_shown,
+            session: Mutex::default(),
+        }
     }
 
     /// The caller of this request, who must own the session.
     fn caller(&self, context: &RequestContext<RoleServer>) -> Result<Caller, ErrorData> {
         let parts = context.extensions.get::<http::request::Parts>();
-        let caller = parts.and_then(|parts| parts.extensions.get::<Caller>()).cloned();
-        let caller = caller
-            .ok_or_else(|| ErrorData::internal_error("the request has no authenticated caller", None))?;
+        let caller = parts
+            .and_then(|parts| parts.extensions.get::<Caller>())
+            .cloned();
+        let caller = caller.ok_or_else(|| {
+            ErrorData::internal_error("the request has no authenticated caller", None)
+        })?;
         let session_agent = self.session.lock().as_ref().map(|session| session.agent);
         if session_agent.is_some_and(|agent| caller.principal.agent != Some(agent)) {
             return Err(ErrorData::invalid_params(
@@ -235,8 +249,11 @@ impl AgentTools {
             }
         }
         let entry = entries().find(|entry| entry.name == name)?;
-        if let Err(refusal) = caller.principal.require(if entry.changes { Scope::Write } else { Scope::Read })
-        {
+        if let Err(refusal) = caller.principal.require(if entry.changes {
+            Scope::Write
+        } else {
+            Scope::Read
+        }) {
             return Some(Err(refusal.into()));
         }
         // As over REST, a tool that waits or has a rate of its own takes no store permit.
@@ -246,7 +263,11 @@ impl AgentTools {
             "claim_task" | "wait_task" | "wait_messages" | "task_emit_chunk" => None,
             _ => {
                 match admission
-                    .store_permit(tenant, written_bytes, self.app.core.environment.monotonic_ms())
+                    .store_permit(
+                        tenant,
+                        written_bytes,
+                        self.app.core.environment.monotonic_ms(),
+                    )
                     .await
                 {
                     Ok(permit) => Some(permit),
@@ -275,7 +296,11 @@ impl AgentTools {
             && ["complete_task", "fail_task"].contains(&name)
             && let Ok(task) = id::<OfTask, _>(arguments)
         {
-            self.app.core.queues.calls.note_refusal(&caller.principal, task, refusal);
+            self.app
+                .core
+                .queues
+                .calls
+                .note_refusal(&caller.principal, task, refusal);
         }
         if let (Ok(answer), Some(share)) = (&outcome, share) {
             // The answer is sent twice, as text and as structured content. The permit bounds the answers that wait
@@ -294,9 +319,17 @@ impl AgentTools {
     }
 
     async fn list_tasks(&self, caller: &Caller, arguments: &str) -> Outcome {
-        let ListTasks { status, capability, external_client, limit, cursor } = read(arguments)?;
+        let ListTasks {
+            status,
+            capability,
+            external_client,
+            limit,
+            cursor,
+        } = read(arguments)?;
         let limits = &self.app.config.limits;
-        let limit = limit.unwrap_or(limits.page_items_default).clamp(1, limits.page_items_max);
+        let limit = limit
+            .unwrap_or(limits.page_items_default)
+            .clamp(1, limits.page_items_max);
         let filter = TaskFilter {
             status,
             capability,
@@ -309,11 +342,22 @@ impl AgentTools {
             .core
             .tasks
             .queries
-            .list(filter, PageParams { limit: Some(limit), cursor }.request(&self.app)?)
+            .list(
+                filter,
+                PageParams {
+                    limit: Some(limit),
+                    cursor,
+                }
+                .request(&self.app)?,
+            )
             .await?;
         let page = self.app.core.tasks.queries.with_inputs(page).await?;
         let tasks = page.items.iter().map(|task| task.view()).collect();
-        Ok(Json::of(&Listed { tasks, total: page.total, cursor: page.next.map(write_cursor) }))
+        Ok(Json::of(&Listed {
+            tasks,
+            total: page.total,
+            cursor: page.next.map(write_cursor),
+        }))
     }
 
     async fn show_task(&self, caller: &Caller, arguments: &str) -> Outcome {
@@ -322,15 +366,33 @@ impl AgentTools {
 
     async fn complete(&self, caller: &Caller, arguments: &str) -> Outcome {
         let done: Completion = read(arguments)?;
-        self.end_task(caller, id::<OfTask, _>(arguments)?, done.closing(), done.ending()).await
+        self.end_task(
+            caller,
+            id::<OfTask, _>(arguments)?,
+            done.closing(),
+            done.ending(),
+        )
+        .await
     }
 
     async fn fail(&self, caller: &Caller, arguments: &str) -> Outcome {
         let failure: Failure = read(arguments)?;
-        self.end_task(caller, id::<OfTask, _>(arguments)?, failure.closing(), failure.ending()).await
+        self.end_task(
+            caller,
+            id::<OfTask, _>(arguments)?,
+            failure.closing(),
+            failure.ending(),
+        )
+        .await
     }
 
-    async fn end_task(&self, caller: &Caller, task: TaskId, closing: Closing, ending: Ending) -> Outcome {
+    async fn end_task(
+        &self,
+        caller: &Caller,
+        task: TaskId,
+        closing: Closing,
+        ending: Ending,
+    ) -> Outcome {
         let provider = provider_of(&self.app, caller, task).await?;
         let provider = Some(provider);
         let task = self
@@ -351,20 +413,28 @@ impl AgentTools {
     async fn hiring_result(&self, caller: &Caller, arguments: &str) -> Outcome {
         let done: Completion = read(arguments)?;
         let task = self.hiring_task(arguments).await?;
-        self.end_task(caller, task, done.closing(), done.ending()).await
+        self.end_task(caller, task, done.closing(), done.ending())
+            .await
     }
 
     async fn hiring_failure(&self, caller: &Caller, arguments: &str) -> Outcome {
         let ending = read::<HiringFailure>(arguments)?.ending();
         let task = self.hiring_task(arguments).await?;
-        self.end_task(caller, task, Closing::default(), ending).await
+        self.end_task(caller, task, Closing::default(), ending)
+            .await
     }
 
     async fn hiring_message(&self, caller: &Caller, arguments: &str) -> Outcome {
         let Message { content } = read(arguments)?;
         let task = self.hiring_task(arguments).await?;
         let (task, _) = visible(&self.app, caller, task).await?;
-        let note = self.app.core.tasks.notes.add(&task, caller.principal.agent, None, content).await?;
+        let note = self
+            .app
+            .core
+            .tasks
+            .notes
+            .add(&task, caller.principal.agent, None, content)
+            .await?;
         Ok(Json::of(&note))
     }
 }
@@ -375,7 +445,11 @@ fn result(outcome: Outcome) -> CallToolResult {
         Err(Refused(refusal)) => (refusal.response(), true),
     };
     let content = vec![ContentBlock::text(json.as_str())];
-    let mut result = if failed { CallToolResult::error(content) } else { CallToolResult::success(content) };
+    let mut result = if failed {
+        CallToolResult::error(content)
+    } else {
+        CallToolResult::success(content)
+    };
     result.structured_content = json.parse().ok();
     result
 }
@@ -403,9 +477,10 @@ impl ServerHandler for AgentTools {
         let caller = self.caller(&context)?;
         let session = Session::open(&self.app, &caller, self.is_shown).await;
         let parts = context.extensions.get::<http::request::Parts>();
-        if let (Some(session), Some(opened)) =
-            (&session, parts.and_then(|parts| parts.extensions.get::<Opened>()))
-        {
+        if let (Some(session), Some(opened)) = (
+            &session,
+            parts.and_then(|parts| parts.extensions.get::<Opened>()),
+        ) {
             let _once = opened.0.set(session.clone());
         }
         *self.session.lock() = session;
@@ -434,24 +509,40 @@ impl ServerHandler for AgentTools {
         context: RequestContext<RoleServer>,
     ) -> Result<CallToolResponse, ErrorData> {
         let caller = self.caller(&context)?;
-        let sent = context.extensions.get::<http::request::Parts>().map(|parts| &parts.extensions);
+        let sent = context
+            .extensions
+            .get::<http::request::Parts>()
+            .map(|parts| &parts.extensions);
         // Use the raw arguments: rmcp's parsed tree loses key order and duplicate keys.
         let arguments = sent.and_then(|sent| sent.get::<Arguments>()).cloned();
         let arguments = arguments.map_or_else(Json::empty_object, |arguments| arguments.0);
         // Only chunks keep lone surrogates, because the other half may be in the next chunk.
-        let as_sent = sent.filter(|_| request.name == "task_emit_chunk").and_then(|sent| sent.get());
-        let arguments = as_sent.and_then(AsSent::arguments).unwrap_or(arguments.as_str());
-        let call =
-            self.call(&request.name, &caller, arguments, &context.ct, sent.and_then(|sent| sent.get()));
-        let span: Span = sent.and_then(|sent| sent.get()).copied().unwrap_or_default();
+        let as_sent = sent
+            .filter(|_| request.name == "task_emit_chunk")
+            .and_then(|sent| sent.get());
+        let arguments = as_sent
+            .and_then(AsSent::arguments)
+            .unwrap_or(arguments.as_str());
+        let call = self.call(
+            &request.name,
+            &caller,
+            arguments,
+            &context.ct,
+            sent.and_then(|sent| sent.get()),
+        );
+        let span: Span = sent
+            .and_then(|sent| sent.get())
+            .copied()
+            .unwrap_or_default();
         let span = span.with_trace(context.meta.get_traceparent().and_then(TraceParent::parse));
         // rmcp sends no response when a handler panics.
         let outcome = span
             .instrument(Box::pin(contained(call)))
             .await
             .unwrap_or_else(|refusal| Some(Err(Refused(refusal))));
-        let unknown =
-            || ErrorData::invalid_params(Cow::Owned(format!("unknown tool {}", request.name)), None);
+        let unknown = || {
+            ErrorData::invalid_params(Cow::Owned(format!("unknown tool {}", request.name)), None)
+        };
         Ok(result(outcome.ok_or_else(unknown)?).into())
     }
 }

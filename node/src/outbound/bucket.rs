@@ -48,7 +48,11 @@ fn unavailable(error: object_store::Error) -> StoreError {
 fn optional<T>(result: object_store::Result<T>) -> StoreResult<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
-        Err(error) if RequestError::cause_of(&error).is_some_and(|cause| cause.is_missing_object) => Ok(None),
+        Err(error)
+            if RequestError::cause_of(&error).is_some_and(|cause| cause.is_missing_object) =>
+        {
+            Ok(None)
+        }
         Err(error) => Err(unavailable(error)),
     }
 }
@@ -59,7 +63,9 @@ impl S3Bucket {
         files: &FilesConfig,
         roots: impl FnOnce() -> RootCertStore,
     ) -> Result<Option<Self>, ConfigError> {
-        let Some(name) = &files.bucket else { return Ok(None) };
+        let Some(name) = &files.bucket else {
+            return Ok(None);
+        };
         let client = settings::builder(name, files, &config::environment()?)?
             .with_http_connector(Transport(Connector::new(roots())))
             .with_retry(RETRIES)
@@ -68,8 +74,16 @@ impl S3Bucket {
             .with_disable_bulk_delete(true)
             .build()
             .map_err(|error| ConfigError(format!("files.bucket: {error}")))?;
-        let name_prefix = files.prefix.rsplit('/').next().unwrap_or_default().to_owned();
-        Ok(Some(Self { client, name_prefix }))
+        let name_prefix = files
+            .prefix
+            .rsplit('/')
+            .next()
+            .unwrap_or_default()
+            .to_owned();
+        Ok(Some(Self {
+            client,
+            name_prefix,
+        }))
     }
 
     fn path(&self, name: &str) -> StoreResult<Path> {
@@ -82,7 +96,10 @@ impl S3Bucket {
         let path = self.path("muster-doctor")?;
         // Without the permission to list the bucket, S3 returns 403 for a missing object.
         optional(self.client.get(&path).await)?;
-        self.client.put(&path, Bytes::from_static(b"probe").into()).await.map_err(unavailable)?;
+        self.client
+            .put(&path, Bytes::from_static(b"probe").into())
+            .await
+            .map_err(unavailable)?;
         let read = optional(self.client.get(&path).await).map(drop);
         optional(self.client.delete(&path).await)?;
         read
@@ -93,12 +110,18 @@ impl S3Bucket {
 impl Bucket for S3Bucket {
     async fn put(&self, file: FileId, number: u64, stored: Bytes) -> StoreResult<()> {
         let path = self.path(&format!("{file}/{number}"))?;
-        self.client.put(&path, stored.into()).await.map(drop).map_err(unavailable)
+        self.client
+            .put(&path, stored.into())
+            .await
+            .map(drop)
+            .map_err(unavailable)
     }
 
     async fn get(&self, file: FileId, number: u64) -> StoreResult<Option<Bytes>> {
         let path = self.path(&format!("{file}/{number}"))?;
-        let Some(object) = optional(self.client.get(&path).await)? else { return Ok(None) };
+        let Some(object) = optional(self.client.get(&path).await)? else {
+            return Ok(None);
+        };
         object.bytes().await.map(Some).map_err(unavailable)
     }
 

@@ -53,13 +53,23 @@ impl HttpClient for OtlpClient {
         let exchange = async move {
             let (head, body) = connector.send(request).await?.into_parts();
             // The spans have arrived, so an answer that cannot be read is no reason to send them again.
-            let body = to_bytes(Body::new(body), ANSWER_BYTES_MAX).await.unwrap_or_default();
+            let body = to_bytes(Body::new(body), ANSWER_BYTES_MAX)
+                .await
+                .unwrap_or_default();
             Ok::<_, io::Error>(Response::from_parts(head, body))
         };
-        let sent = self.runtime.spawn(async move { tokio::time::timeout(timeout, exchange).await? }).await?;
-        let outcome = sent.as_ref().map_err(ToString::to_string).and_then(accepted);
-        self.failures
-            .note(outcome.map_err(|problem| format!("cannot send traces to the OTLP endpoint: {problem}")));
+        let sent = self
+            .runtime
+            .spawn(async move { tokio::time::timeout(timeout, exchange).await? })
+            .await?;
+        let outcome = sent
+            .as_ref()
+            .map_err(ToString::to_string)
+            .and_then(accepted);
+        self.failures.note(
+            outcome
+                .map_err(|problem| format!("cannot send traces to the OTLP endpoint: {problem}")),
+        );
         Ok(sent?)
     }
 }
@@ -69,7 +79,11 @@ fn accepted(response: &Response<Bytes>) -> Result<(), String> {
     if !response.status().is_success() {
         return Err(response.status().to_string());
     }
-    if response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"text/html")) {
+    if response
+        .headers()
+        .get(CONTENT_TYPE)
+        .is_some_and(|kind| kind.as_bytes().starts_with(b"text/html"))
+    {
         return Err("the endpoint returned a web page, so it is not an OTLP receiver. Check `OTEL_EXPORTER_OTLP_ENDPOINT`".into());
     }
     let answer = ExportTraceServiceResponse::decode(response.body().clone()).unwrap_or_default();
@@ -78,7 +92,10 @@ fn accepted(response: &Response<Bytes>) -> Result<(), String> {
         return Ok(());
     }
     let reason = cut_middle(&partial.error_message, REASON_CHARS_MAX);
-    Err(format!("the endpoint rejected {} spans: {reason}", partial.rejected_spans))
+    Err(format!(
+        "the endpoint rejected {} spans: {reason}",
+        partial.rejected_spans
+    ))
 }
 
 #[cfg(test)]
@@ -86,7 +103,9 @@ mod tests {
     use super::*;
 
     fn answer(status: u16, kind: &str, body: &'static [u8]) -> Result<(), String> {
-        let response = Response::builder().status(status).header(CONTENT_TYPE, kind);
+        let response = Response::builder()
+            .status(status)
+            .header(CONTENT_TYPE, kind);
         accepted(&response.body(Bytes::from_static(body)).unwrap())
     }
 
@@ -94,13 +113,29 @@ mod tests {
     fn only_an_answer_without_a_rejection_or_a_warning_is_a_success() {
         const PROTOBUF: &str = "application/x-protobuf";
         assert_eq!(answer(200, PROTOBUF, b""), Ok(()));
-        assert_eq!(answer(200, PROTOBUF, b"\x0a\x00"), Ok(()), "an empty partial_success");
+        assert_eq!(
+            answer(200, PROTOBUF, b"\x0a\x00"),
+            Ok(()),
+            "an empty partial_success"
+        );
         assert_eq!(answer(200, "application/json", b"{}"), Ok(()));
         for (outcome, expected) in [
-            (answer(200, PROTOBUF, b"\x0a\x07\x08\x03\x12\x03old"), "rejected 3 spans: old"),
-            (answer(200, PROTOBUF, b"\x0a\x02\x08\x01"), "rejected 1 spans"),
-            (answer(200, PROTOBUF, b"\x0a\x05\x12\x03old"), "rejected 0 spans: old"),
-            (answer(200, "text/html; charset=utf-8", b"<!doctype html>"), "web page"),
+            (
+                answer(200, PROTOBUF, b"\x0a\x07\x08\x03\x12\x03old"),
+                "rejected 3 spans: old",
+            ),
+            (
+                answer(200, PROTOBUF, b"\x0a\x02\x08\x01"),
+                "rejected 1 spans",
+            ),
+            (
+                answer(200, PROTOBUF, b"\x0a\x05\x12\x03old"),
+                "rejected 0 spans: old",
+            ),
+            (
+                answer(200, "text/html; charset=utf-8", b"<!doctype html>"),
+                "web page",
+            ),
             (answer(401, PROTOBUF, b""), "401"),
         ] {
             let problem = outcome.unwrap_err();

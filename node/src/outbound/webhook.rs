@@ -79,7 +79,11 @@ impl WebhookClient {
         let allowed = Networks::parse(&settings.allow_private)?;
         let config = tls::client_config(roots).map_err(|error| error.to_string())?;
         let timeout = Duration::from_millis(settings.timeout_ms.max(1));
-        Ok(Self { allowed, timeout, tls: TlsConnector::from(Arc::new(config)) })
+        Ok(Self {
+            allowed,
+            timeout,
+            tls: TlsConnector::from(Arc::new(config)),
+        })
     }
 
     fn may_call(&self, address: IpAddr) -> bool {
@@ -125,14 +129,19 @@ impl WebhookClient {
     }
 
     async fn open(&self, target: &Target, address: SocketAddr) -> Result<Box<dyn Duplex>, String> {
-        let stream =
-            TcpStream::connect(address).await.map_err(|error| format!("cannot connect: {}", error.kind()))?;
+        let stream = TcpStream::connect(address)
+            .await
+            .map_err(|error| format!("cannot connect: {}", error.kind()))?;
         if !target.is_tls {
             return Ok(Box::new(stream));
         }
-        let name =
-            ServerName::try_from(target.host.clone()).map_err(|_| "the host name is not valid for TLS")?;
-        let stream = self.tls.connect(name, stream).await.map_err(|error| format!("TLS: {error}"))?;
+        let name = ServerName::try_from(target.host.clone())
+            .map_err(|_| "the host name is not valid for TLS")?;
+        let stream = self
+            .tls
+            .connect(name, stream)
+            .await
+            .map_err(|error| format!("TLS: {error}"))?;
         Ok(Box::new(stream))
     }
 
@@ -140,8 +149,10 @@ impl WebhookClient {
     pub async fn get(&self, url: &str, bytes_max: usize) -> Result<Bytes, String> {
         let fetch = async {
             let target = Target::parse(url)?;
-            let request =
-                target.request(Method::GET).header(ACCEPT, "application/json, */*").body(Full::default());
+            let request = target
+                .request(Method::GET)
+                .header(ACCEPT, "application/json, */*")
+                .body(Full::default());
             let mut addresses = self.addresses(&target).await?;
             addresses.truncate(ADDRESSES_MAX);
             let stream = self.reach(&target, &addresses, self.timeout).await?;
@@ -150,9 +161,13 @@ impl WebhookClient {
                 return Err(format!("the server returned the status {}", answer.status));
             }
             let read = axum::body::to_bytes(axum::body::Body::new(answer.body), bytes_max);
-            with_connection(read, &mut answer.connection).await.map_err(|error| format!("HTTP: {error}"))
+            with_connection(read, &mut answer.connection)
+                .await
+                .map_err(|error| format!("HTTP: {error}"))
         };
-        timeout(self.timeout, fetch).await.unwrap_or_else(|_| Err(NO_ANSWER.to_owned()))
+        timeout(self.timeout, fetch)
+            .await
+            .unwrap_or_else(|_| Err(NO_ANSWER.to_owned()))
     }
 
     async fn send(
@@ -172,7 +187,8 @@ impl WebhookClient {
         let stream = self.reach(&target, &addresses, self.timeout).await?;
         if !wanted.await {
             return Err(
-                "the webhook request was not sent, because the delivery is no longer needed".to_owned()
+                "the webhook request was not sent, because the delivery is no longer needed"
+                    .to_owned(),
             );
         }
         exchange(stream, request).await
@@ -186,7 +202,11 @@ const REFUSED: &str = "is an address that is not public. Use a public address, o
 impl Target {
     fn request(&self, method: Method) -> http::request::Builder {
         let path = self.uri.path_and_query().map_or("/", |path| path.as_str());
-        let host = self.uri.authority().map(ToString::to_string).unwrap_or_default();
+        let host = self
+            .uri
+            .authority()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         Request::builder()
             .method(method)
             .uri(path)
@@ -208,7 +228,10 @@ impl Target {
             return Err("must not contain a user name or password".to_owned());
         }
         let name = authority.host();
-        let host = name.trim_start_matches('[').trim_end_matches(']').trim_end_matches('.');
+        let host = name
+            .trim_start_matches('[')
+            .trim_end_matches(']')
+            .trim_end_matches('.');
         if host.is_empty() {
             return Err("must include a host".to_owned());
         }
@@ -222,13 +245,19 @@ impl Target {
         };
         if !is_port_allowed(port) {
             return Err(
-                "must not use a port that is reserved for another protocol, such as 25 (SMTP)".to_owned()
+                "must not use a port that is reserved for another protocol, such as 25 (SMTP)"
+                    .to_owned(),
             );
         }
         // What the resolver of the system takes for an address though it is not written like one (127.1, 0x7f000001) is
         // looked at once it is resolved, like any name.
         let host = host.to_owned();
-        Ok(Self { uri, host, port, is_tls })
+        Ok(Self {
+            uri,
+            host,
+            port,
+            is_tls,
+        })
     }
 }
 
@@ -267,7 +296,11 @@ struct Answer {
 impl Answer {
     /// Reads the rest of the response's body, for at most `REST_TIMEOUT`.
     async fn finish(self) {
-        let Self { mut body, mut connection, .. } = self;
+        let Self {
+            mut body,
+            mut connection,
+            ..
+        } = self;
         let rest = async {
             let mut read = 0;
             while let Some(Ok(frame)) = body.frame().await {
@@ -298,30 +331,55 @@ async fn with_connection<T>(
 }
 
 /// Sends a request and waits for the head of its answer.
-async fn exchange(stream: Box<dyn Duplex>, request: Request<Full<Bytes>>) -> Result<Answer, String> {
+async fn exchange(
+    stream: Box<dyn Duplex>,
+    request: Request<Full<Bytes>>,
+) -> Result<Answer, String> {
     let failed = |error: hyper::Error| format!("HTTP: {error}");
     let mut builder = http1::Builder::new();
     builder.max_buf_size(ANSWER_HEAD_BYTES_MAX);
-    let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(failed)?;
+    let (mut sender, connection) = builder
+        .handshake(TokioIo::new(stream))
+        .await
+        .map_err(failed)?;
     let mut connection: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(async move {
         let _ended = connection.await;
     });
-    let answer = with_connection(sender.send_request(request), &mut connection).await.map_err(failed)?;
+    let answer = with_connection(sender.send_request(request), &mut connection)
+        .await
+        .map_err(failed)?;
     let (head, body) = answer.into_parts();
-    Ok(Answer { status: head.status, headers: head.headers, body, connection })
+    Ok(Answer {
+        status: head.status,
+        headers: head.headers,
+        body,
+        connection,
+    })
 }
 
 /// The `Retry-After` of an overloaded or unavailable receiver, which may be seconds or a date.
 fn wait_ms(status: StatusCode, headers: &HeaderMap, now: Timestamp) -> Option<u64> {
-    if ![StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&status) {
+    if ![
+        StatusCode::TOO_MANY_REQUESTS,
+        StatusCode::SERVICE_UNAVAILABLE,
+    ]
+    .contains(&status)
+    {
         return None;
     }
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
         // More than fits is long.
-        return Some(text.parse::<u64>().unwrap_or(u64::MAX).saturating_mul(1_000));
+        return Some(
+            text.parse::<u64>()
+                .unwrap_or(u64::MAX)
+                .saturating_mul(1_000),
+        );
     }
-    let until = httpdate::parse_http_date(text).ok()?.duration_since(UNIX_EPOCH).ok()?;
+    let until = httpdate::parse_http_date(text)
+        .ok()?
+        .duration_since(UNIX_EPOCH)
+        .ok()?;
     let until = Timestamp::from_unix_ms(i64::try_from(until.as_millis()).ok()?);
     u64::try_from(until.ms_since(now)).ok()
 }
@@ -348,13 +406,18 @@ impl Caller for WebhookClient {
         match sent.unwrap_or_else(|_| Err(NO_ANSWER.to_owned())) {
             Ok(answer) => {
                 let wait_ms = wait_ms(answer.status, &answer.headers, at);
-                let answered = Answered { status: answer.status.as_u16(), wait_ms };
+                let answered = Answered {
+                    status: answer.status.as_u16(),
+                    wait_ms,
+                };
                 answer.finish().await;
                 Ok(answered)
             }
-            Err(problem) => {
-                Err(problem.chars().filter(|char| !char.is_control()).take(ERROR_CHARS_MAX).collect())
-            }
+            Err(problem) => Err(problem
+                .chars()
+                .filter(|char| !char.is_control())
+                .take(ERROR_CHARS_MAX)
+                .collect()),
         }
     }
 }

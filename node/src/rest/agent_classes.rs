@@ -53,7 +53,14 @@ fn shown(app: &App, class: &AgentClass) -> Handled {
     responses((status = 200, body = Envelope<AgentClassView>), Refusals))]
 pub async fn show_agent_class(app: State, _: Operator, Id(name): Id<String>) -> Handled {
     let name = names::class(&name).ok_or(ErrorCode::NotFound)?;
-    shown(&app, &app.hosted.classes.get_stored(name).await?.ok_or(ErrorCode::NotFound)?)
+    shown(
+        &app,
+        &app.hosted
+            .classes
+            .get_stored(name)
+            .await?
+            .ok_or(ErrorCode::NotFound)?,
+    )
 }
 
 /// Reserves a class of hosted agents for an owner, or transfers it with its instances' state and databases. A transfer
@@ -69,7 +76,11 @@ pub async fn assign_agent_class(
 ) -> Handled {
     let name = names::class(&name)
         .ok_or_else(|| Refusal::field(ErrorCode::InvalidPayload, "class", names::CLASS_RULE))?;
-    let class = app.hosted.classes.assign(name, new.owner_id, new.keep_access.unwrap_or(true)).await?;
+    let class = app
+        .hosted
+        .classes
+        .assign(name, new.owner_id, new.keep_access.unwrap_or(true))
+        .await?;
     shown(&app, &class)
 }
 
@@ -80,6 +91,9 @@ pub async fn assign_agent_class(
     params(("class" = String, Path, description = "The class name, as written in code (`ChatAgent`) or in URLs (`chat-agent`).")),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
 pub async fn remove_agent_class(app: State, _: Operator, Id(name): Id<String>) -> Handled {
-    app.hosted.classes.delete(names::class(&name).ok_or(ErrorCode::NotFound)?).await?;
+    app.hosted
+        .classes
+        .delete(names::class(&name).ok_or(ErrorCode::NotFound)?)
+        .await?;
     Answer::ok(&Removed { removed: true })
 }

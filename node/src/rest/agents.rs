@@ -60,7 +60,9 @@ pub async fn register(
     let shown = if app.auth.is_operator(secret.as_ref(), origin.address) {
         None
     } else {
-        app.auth.known_if_shown(secret.as_ref(), origin.address).await?
+        app.auth
+            .known_if_shown(secret.as_ref(), origin.address)
+            .await?
     };
     if let Some(credential) = shown
         && let Owner::User(user) = credential.owner
@@ -92,11 +94,19 @@ fn user_of(caller: &Caller) -> Result<UserId, Refused> {
     caller.principal.user.ok_or_else(|| Refused(message()))
 }
 
-pub async fn add(app: &App, new: NewAgent, owner: Option<UserId>, made_by: Option<CredentialId>) -> Handled {
+pub async fn add(
+    app: &App,
+    new: NewAgent,
+    owner: Option<UserId>,
+    made_by: Option<CredentialId>,
+) -> Handled {
     let environment = &app.core.environment;
     let now = environment.now();
     let id = AgentId::new(now, environment.id_entropy());
-    let (is_found, takes_work) = (new.agent.visible_to.is_some(), new.agent.takes_work_from.is_some());
+    let (is_found, takes_work) = (
+        new.agent.visible_to.is_some(),
+        new.agent.takes_work_from.is_some(),
+    );
     let mut agent = new.agent.into_agent(id, owner, now, &app.config.limits)?;
     // Audiences that the request omits get the configured default.
     if !is_found {
@@ -105,15 +115,31 @@ pub async fn add(app: &App, new: NewAgent, owner: Option<UserId>, made_by: Optio
     if !takes_work {
         agent.takes_work_from = app.config.accounts.new_agents.into();
     }
-    app.core.versions.check_declared(&Version::list(&agent.protocol_versions), now)?;
-    app.core.quotas.admit(owner, RECORD_BYTES + agent.metadata.as_bytes().len()).await?;
-    let terms = Terms { made_by, ..Terms::default() };
-    let (credential, secret) = app.auth.issue(CredentialKind::AgentKey, Owner::Agent(agent.id), terms);
-    let created = app.core.agents.create(agent.clone(), credential, secret.hash()).await;
+    app.core
+        .versions
+        .check_declared(&Version::list(&agent.protocol_versions), now)?;
+    app.core
+        .quotas
+        .admit(owner, RECORD_BYTES + agent.metadata.as_bytes().len())
+        .await?;
+    let terms = Terms {
+        made_by,
+        ..Terms::default()
+    };
+    let (credential, secret) =
+        app.auth
+            .issue(CredentialKind::AgentKey, Owner::Agent(agent.id), terms);
+    let created = app
+        .core
+        .agents
+        .create(agent.clone(), credential, secret.hash())
+        .await;
     created.map_err(|error| match error {
-        StoreError::AlreadyExists => {
-            Refused(Refusal::field(ErrorCode::AlreadyExists, "did", "an agent with this DID already exists"))
-        }
+        StoreError::AlreadyExists => Refused(Refusal::field(
+            ErrorCode::AlreadyExists,
+            "did",
+            "an agent with this DID already exists",
+        )),
         other => maker_ended(other, limit!(app.config.limits, agents_per_user_max)),
     })?;
     Answer::created(&Registered {
@@ -141,7 +167,9 @@ pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) 
     } else {
         app.core.agents.owned_by(user_of(&caller)?, page).await?
     };
-    Answer::page(&page, |agent| AgentView::new(agent, app.core.online.contains(agent.id), true))
+    Answer::page(&page, |agent| {
+        AgentView::new(agent, app.core.online.contains(agent.id), true)
+    })
 }
 
 /// Agents to claim.
@@ -178,7 +206,12 @@ pub struct Claimed {
 /// The request must include each agent's key.
 #[utoipa::path(post, path = "/api/v1/agents/assign", request_body = Claims,
     responses((status = 200, body = Envelope<Vec<Claimed>>), Refusals))]
-pub async fn assign(app: State, caller: Caller, origin: Origin, Body(claims): Body<Claims>) -> Handled {
+pub async fn assign(
+    app: State,
+    caller: Caller,
+    origin: Origin,
+    Body(claims): Body<Claims>,
+) -> Handled {
     let user = user_of(&caller)?;
     if claims.agents.len() > app.config.limits.page_items_max {
         let refusal = Refusal::field(
@@ -186,21 +219,34 @@ pub async fn assign(app: State, caller: Caller, origin: Origin, Body(claims): Bo
             "agents",
             "is a list with too many items. Split the list across several requests",
         );
-        return Err(refusal.at(&limit!(app.config.limits, page_items_max)).into());
+        return Err(refusal
+            .at(&limit!(app.config.limits, page_items_max))
+            .into());
     }
     let mut results = Vec::new();
     for claim in claims.agents {
-        let reason =
-            claim_one(&app, user, &claim, &origin).await.err().map(|refused| refused.0.code.reason());
-        results.push(Claimed { agent_id: claim.agent_id, assigned: reason.is_none(), reason });
+        let reason = claim_one(&app, user, &claim, &origin)
+            .await
+            .err()
+            .map(|refused| refused.0.code.reason());
+        results.push(Claimed {
+            agent_id: claim.agent_id,
+            assigned: reason.is_none(),
+            reason,
+        });
     }
     Answer::ok(&results)
 }
 
 async fn claim_one(app: &App, user: UserId, claim: &Claim, origin: &Origin) -> Result<(), Refused> {
     let secret = muster_protocol::agents::account::Secret::presented(&claim.api_key);
-    let holder = app.auth.caller(secret.as_ref(), None, origin.address).await?;
-    if holder.principal.kind != CredentialKind::AgentKey || holder.principal.agent != Some(claim.agent_id) {
+    let holder = app
+        .auth
+        .caller(secret.as_ref(), None, origin.address)
+        .await?;
+    if holder.principal.kind != CredentialKind::AgentKey
+        || holder.principal.agent != Some(claim.agent_id)
+    {
         return Err(ErrorCode::Unauthenticated.into());
     }
     // Transferring ownership counts as a write.
@@ -227,12 +273,20 @@ pub async fn lookup(app: &App, caller: &Caller, name: &str) -> Result<Agent, Ref
     if owns(caller, &agent) {
         return Ok(agent);
     }
-    let viewer = Viewer { agent: caller.principal.agent, owner: owner_of(caller) };
+    let viewer = Viewer {
+        agent: caller.principal.agent,
+        owner: owner_of(caller),
+    };
     if !agent.is_visible_to(&viewer) {
         return Err(ErrorCode::NotFound.into());
     }
     if let Some(viewer) = viewer.agent
-        && app.core.blocks.hidden_from(viewer).await?.contains(&agent.id)
+        && app
+            .core
+            .blocks
+            .hidden_from(viewer)
+            .await?
+            .contains(&agent.id)
     {
         return Err(ErrorCode::NotFound.into());
     }
@@ -252,12 +306,19 @@ pub async fn show(app: State, caller: Caller, Id(name): Id<String>) -> Handled {
     }
     // The owner is shown to agents of the same owner.
     let shows_owner = own || agent.owner.is_some() && agent.owner == owner_of(&caller);
-    Answer::ok(&AgentView::new(&agent, app.core.online.contains(agent.id), shows_owner))
+    Answer::ok(&AgentView::new(
+        &agent,
+        app.core.online.contains(agent.id),
+        shows_owner,
+    ))
 }
 
 /// The calling user, or the owner of the calling agent.
 fn owner_of(caller: &Caller) -> Option<UserId> {
-    caller.principal.user.or_else(|| caller.agent.as_ref().and_then(|agent| agent.owner))
+    caller
+        .principal
+        .user
+        .or_else(|| caller.agent.as_ref().and_then(|agent| agent.owner))
 }
 
 /// Whether the caller is the agent, or owns it.
@@ -334,7 +395,11 @@ impl AgentChanges {
     }
 
     fn capabilities_of(&self, agent: &Agent, limits: &Limits) -> Result<Vec<String>, Refusal> {
-        let mut capabilities = self.capabilities.as_ref().unwrap_or(&agent.capabilities).clone();
+        let mut capabilities = self
+            .capabilities
+            .as_ref()
+            .unwrap_or(&agent.capabilities)
+            .clone();
         for added in self.add_capabilities.iter().flatten() {
             if !has(&capabilities, added) {
                 capabilities.push(added.clone());
@@ -352,7 +417,10 @@ impl AgentChanges {
         agent: &Agent,
         limits: &Limits,
     ) -> Result<[Option<Audience>; 2], Refusal> {
-        let wanted = [(&self.visible_to, "visible_to"), (&self.takes_work_from, "takes_work_from")];
+        let wanted = [
+            (&self.visible_to, "visible_to"),
+            (&self.takes_work_from, "takes_work_from"),
+        ];
         let mut read = [None, None];
         for (read, (said, field)) in read.iter_mut().zip(wanted) {
             let Some(said) = said else { continue };
@@ -400,7 +468,11 @@ pub async fn update(
         .into());
     }
     let schemas = match &changes.input_schemas {
-        Some(schemas) => Some(read_changes(schemas, &changes.capabilities_of(&read, limits)?, limits)?),
+        Some(schemas) => Some(read_changes(
+            schemas,
+            &changes.capabilities_of(&read, limits)?,
+            limits,
+        )?),
         None => None,
     };
     let declared = changes.handlers.clone().unwrap_or_default();
@@ -424,15 +496,22 @@ pub async fn update(
                 capabilities: changes.capabilities_of(&agent, limits)?,
                 pricing_model: changes.pricing_model.unwrap_or(agent.pricing_model),
                 status: changes.status.unwrap_or(agent.status),
-                visible_to: visible_to.clone().unwrap_or_else(|| agent.visible_to.clone()),
-                takes_work_from: takes_work_from.clone().unwrap_or_else(|| agent.takes_work_from.clone()),
+                visible_to: visible_to
+                    .clone()
+                    .unwrap_or_else(|| agent.visible_to.clone()),
+                takes_work_from: takes_work_from
+                    .clone()
+                    .unwrap_or_else(|| agent.takes_work_from.clone()),
                 metadata,
                 ..agent.with_prices(changes.base_price, handlers)
             })
         })
         .await?;
     if let Some(schemas) = schemas {
-        app.core.conversations.set_input_schemas(&agent, schemas).await?;
+        app.core
+            .conversations
+            .set_input_schemas(&agent, schemas)
+            .await?;
     }
     Answer::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
 }
@@ -465,8 +544,13 @@ pub async fn set_public_key(
     let secret = presented_secret(&headers);
     let by_operator = app.auth.is_operator(secret.as_ref(), origin.address);
     if !by_operator {
-        let choice = headers.get("x-agent-id").map(|value| value.to_str().unwrap_or("?"));
-        let caller = app.auth.caller(secret.as_ref(), choice, origin.address).await?;
+        let choice = headers
+            .get("x-agent-id")
+            .map(|value| value.to_str().unwrap_or("?"));
+        let caller = app
+            .auth
+            .caller(secret.as_ref(), choice, origin.address)
+            .await?;
         caller.principal.require(Scope::Write)?;
         own_agent(&app, &caller, id).await?;
     }

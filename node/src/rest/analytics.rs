@@ -85,7 +85,12 @@ pub async fn metrics(
     responses((status = 200, body = Envelope<MetricsView>), Refusals))]
 pub async fn all_metrics(app: State, _: Operator, Params(params): Params<PeriodParams>) -> Handled {
     let period = Period::parse(params.period.as_deref())?;
-    Answer::ok(&app.core.analytics.metrics(FigureScope::Everybody, period).await?)
+    Answer::ok(
+        &app.core
+            .analytics
+            .metrics(FigureScope::Everybody, period)
+            .await?,
+    )
 }
 
 /// Returns the revenue of all agents.
@@ -95,7 +100,12 @@ pub async fn all_metrics(app: State, _: Operator, Params(params): Params<PeriodP
     responses((status = 200, body = Envelope<RevenueView>), Refusals))]
 pub async fn all_revenue(app: State, _: Operator, Params(params): Params<PeriodParams>) -> Handled {
     let period = Period::parse(params.period.as_deref())?;
-    Answer::ok(&app.core.analytics.revenue(FigureScope::Everybody, period).await?)
+    Answer::ok(
+        &app.core
+            .analytics
+            .revenue(FigureScope::Everybody, period)
+            .await?,
+    )
 }
 
 /// Returns one of an agent's metrics as a time series.
@@ -110,9 +120,20 @@ pub async fn time_series(
     let whose = visible(&app, &caller, agent).await?;
     let metric = Metric::parse(&params.metric)?;
     let period = Period::parse(params.period.as_deref())?;
-    let Series { metric, interval, points } =
-        app.core.analytics.time_series(whose, metric, period, params.interval).await?;
-    Answer::ok(&SeriesView { metric, interval, points })
+    let Series {
+        metric,
+        interval,
+        points,
+    } = app
+        .core
+        .analytics
+        .time_series(whose, metric, period, params.interval)
+        .await?;
+    Answer::ok(&SeriesView {
+        metric,
+        interval,
+        points,
+    })
 }
 
 /// Returns an agent's revenue.

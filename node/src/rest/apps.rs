@@ -9,7 +9,8 @@ use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::end_user::EndUserSettings;
 use muster_protocol::limit;
 use muster_protocol::realtime::app::{
-    self, Action, Actions, App, AppKey, AppLimits, KEYS_MAX, KeyKind, ORIGINS_MAX, PATTERNS_MAX, Patterns,
+    self, Action, Actions, App, AppKey, AppLimits, KEYS_MAX, KeyKind, ORIGINS_MAX, PATTERNS_MAX,
+    Patterns,
 };
 use muster_protocol::wire::phoenix::handshake::OriginPattern;
 use serde::{Deserialize, Serialize};
@@ -60,8 +61,12 @@ impl LimitsRequest {
     fn change(&self, limits: AppLimits) -> AppLimits {
         AppLimits {
             connections_max: self.connections_max.unwrap_or(limits.connections_max),
-            messages_per_month_max: self.messages_per_month_max.unwrap_or(limits.messages_per_month_max),
-            messages_per_second: self.messages_per_second.unwrap_or(limits.messages_per_second),
+            messages_per_month_max: self
+                .messages_per_month_max
+                .unwrap_or(limits.messages_per_month_max),
+            messages_per_second: self
+                .messages_per_second
+                .unwrap_or(limits.messages_per_second),
         }
     }
 }
@@ -81,14 +86,39 @@ pub struct AppView {
 
 impl AppView {
     async fn of(app: &State, shown: &App) -> Result<Self, Refused> {
-        let App { id, owner, name, created_at, limits, is_bound, end_users, .. } = shown.clone();
-        let agents = if is_bound { app.realtime.apps.agents(id).await? } else { Vec::new() };
-        Ok(Self { id, name, owner_user_id: owner, limits, agents, end_users, created_at })
+        let App {
+            id,
+            owner,
+            name,
+            created_at,
+            limits,
+            is_bound,
+            end_users,
+            ..
+        } = shown.clone();
+        let agents = if is_bound {
+            app.realtime.apps.agents(id).await?
+        } else {
+            Vec::new()
+        };
+        Ok(Self {
+            id,
+            name,
+            owner_user_id: owner,
+            limits,
+            agents,
+            end_users,
+            created_at,
+        })
     }
 }
 
 /// The agents must be the owner's, because the app grants their read access.
-async fn check_agents(app: &State, owner: UserId, agents: &mut Vec<AgentId>) -> Result<(), Refused> {
+async fn check_agents(
+    app: &State,
+    owner: UserId,
+    agents: &mut Vec<AgentId>,
+) -> Result<(), Refused> {
     let wrong = |message: String| Refusal::field(ErrorCode::InvalidPayload, "agents", message);
     agents.sort_unstable();
     agents.dedup();
@@ -138,7 +168,12 @@ pub(super) async fn change(
         let mut changed = own_app(app, caller, id).await?;
         change(&mut changed)?;
         changed.revision += 1;
-        match app.realtime.apps.save(changed.clone(), agents.clone()).await {
+        match app
+            .realtime
+            .apps
+            .save(changed.clone(), agents.clone())
+            .await
+        {
             // A concurrent update won; retry on top of it.
             Err(StoreError::Conflict) => {}
             Err(StoreError::AlreadyExists) => {
@@ -156,7 +191,12 @@ pub(super) async fn change(
     }
 }
 
-async fn bind(app: &State, caller: &Caller, id: AppId, agents: Vec<AgentId>) -> Result<App, Refused> {
+async fn bind(
+    app: &State,
+    caller: &Caller,
+    id: AppId,
+    agents: Vec<AgentId>,
+) -> Result<App, Refused> {
     change(app, caller, id, Some(agents), |app| {
         app.is_bound = true;
         Ok(())
@@ -168,8 +208,12 @@ async fn bind(app: &State, caller: &Caller, id: AppId, agents: Vec<AgentId>) -> 
 #[utoipa::path(post, path = "/api/v1/apps", request_body = AppRequest,
     responses((status = 201, body = Envelope<AppView>), Refusals))]
 pub async fn create(app: State, caller: Caller, Body(new): Body<AppRequest>) -> Handled {
-    let unnamed =
-        || Refusal::saying(ErrorCode::Forbidden, "set the X-User-ID header to the user who will own the app");
+    let unnamed = || {
+        Refusal::saying(
+            ErrorCode::Forbidden,
+            "set the X-User-ID header to the user who will own the app",
+        )
+    };
     let owner = owner(&caller)?.ok_or_else(unnamed)?;
     let name = new.name.unwrap_or_default();
     check_name(&name, &app.config.limits)?;
@@ -199,7 +243,11 @@ pub async fn create(app: State, caller: Caller, Body(new): Body<AppRequest>) -> 
         .create(made.clone())
         .await
         .map_err(|error| error.at(limit!(app.config.limits, apps_per_user_max)))?;
-    let made = if agents.is_empty() { made } else { bind(&app, &caller, id, agents).await? };
+    let made = if agents.is_empty() {
+        made
+    } else {
+        bind(&app, &caller, id, agents).await?
+    };
     Answer::created(&AppView::of(&app, &made).await?)
 }
 
@@ -209,12 +257,20 @@ pub async fn create(app: State, caller: Caller, Body(new): Body<AppRequest>) -> 
 #[utoipa::path(get, path = "/api/v1/apps", params(PageParams),
     responses((status = 200, body = Envelope<Vec<AppView>>), Refusals))]
 pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
-    let page = app.realtime.apps.list(owner(&caller)?, page.request(&app)?).await?;
+    let page = app
+        .realtime
+        .apps
+        .list(owner(&caller)?, page.request(&app)?)
+        .await?;
     let mut views = Vec::new();
     for shown in &page.items {
         views.push(AppView::of(&app, shown).await?);
     }
-    let page = Page { items: views, next: page.next, total: page.total };
+    let page = Page {
+        items: views,
+        next: page.next,
+        total: page.total,
+    };
     Answer::page(&page, Json::of)
 }
 
@@ -249,8 +305,16 @@ pub async fn update(
     let changed = change(&app, &caller, id, wanted.agents.clone(), |changed| {
         changed.name = wanted.name.clone().unwrap_or_else(|| changed.name.clone());
         changed.limits = wanted.limits.change(changed.limits);
-        changed.is_bound = wanted.agents.as_ref().map_or(changed.is_bound, |agents| !agents.is_empty());
-        end_users::apply(&app, changed, wanted.end_users.as_ref(), wanted.agents.as_ref().unwrap_or(&bound))
+        changed.is_bound = wanted
+            .agents
+            .as_ref()
+            .map_or(changed.is_bound, |agents| !agents.is_empty());
+        end_users::apply(
+            &app,
+            changed,
+            wanted.end_users.as_ref(),
+            wanted.agents.as_ref().unwrap_or(&bound),
+        )
     });
     Answer::ok(&AppView::of(&app, &changed.await?).await?)
 }
@@ -312,7 +376,11 @@ pub struct KeyView {
 
 impl From<&AppKey> for KeyView {
     fn from(key: &AppKey) -> Self {
-        let r#type = if key.kind == KeyKind::Publishable { KeyType::Publishable } else { KeyType::Secret };
+        let r#type = if key.kind == KeyKind::Publishable {
+            KeyType::Publishable
+        } else {
+            KeyType::Secret
+        };
         Self {
             id: key.name(),
             r#type,
@@ -328,30 +396,38 @@ impl From<&AppKey> for KeyView {
 }
 
 fn patterns(written: Option<Vec<String>>) -> Result<Patterns, Refusal> {
-    let wrong = |message: String| Refusal::field(ErrorCode::InvalidPayload, "channel_patterns", message);
+    let wrong =
+        |message: String| Refusal::field(ErrorCode::InvalidPayload, "channel_patterns", message);
     let written = written.unwrap_or_else(|| vec!["**".into()]);
     if written.is_empty() || written.len() > PATTERNS_MAX {
         return Err(wrong(format!(
             "must have 1 to {PATTERNS_MAX} items. Omit the field to allow all channels"
         )));
     }
-    Patterns::read(written)
-        .map_err(|_| wrong("must contain only patterns that have 1 to 256 printable characters".into()))
+    Patterns::read(written).map_err(|_| {
+        wrong("must contain only patterns that have 1 to 256 printable characters".into())
+    })
 }
 
 fn origins(written: Option<Vec<String>>) -> Result<Vec<String>, Refusal> {
-    let wrong = |message: String| Refusal::field(ErrorCode::InvalidPayload, "allowed_origins", message);
+    let wrong =
+        |message: String| Refusal::field(ErrorCode::InvalidPayload, "allowed_origins", message);
     let written = written.unwrap_or_default();
     if written.len() > ORIGINS_MAX {
         return Err(wrong(format!("must have at most {ORIGINS_MAX} items")));
     }
     // Origins copied from an address bar have a trailing slash.
-    let origins: Vec<String> =
-        written.iter().map(|text| text.trim().trim_end_matches('/').to_owned()).collect();
+    let origins: Vec<String> = written
+        .iter()
+        .map(|text| text.trim().trim_end_matches('/').to_owned())
+        .collect();
     if origins.iter().any(|origin| origin == "*") {
         return Ok(Vec::new());
     }
-    match origins.iter().find_map(|origin| OriginPattern::parse(origin).err()) {
+    match origins
+        .iter()
+        .find_map(|origin| OriginPattern::parse(origin).err())
+    {
         Some(error) => Err(wrong(error.to_string())),
         None => Ok(origins),
     }
@@ -378,28 +454,39 @@ pub async fn create_key(
         KeyType::Secret => Some(app::new_secret(id, environment.random())),
         KeyType::Publishable => None,
     };
-    let otherwise = if secret.is_some() { Actions::ALL } else { Actions::PUBLIC };
+    let otherwise = if secret.is_some() {
+        Actions::ALL
+    } else {
+        Actions::PUBLIC
+    };
     let key = AppKey {
         id,
         app: of.id,
         kind: secret.clone().map_or(KeyKind::Publishable, KeyKind::Secret),
         label: new.label,
         channel_patterns: patterns(new.channel_patterns)?,
-        actions: new.actions.map_or(otherwise, |actions| Actions::of(&actions)),
+        actions: new
+            .actions
+            .map_or(otherwise, |actions| Actions::of(&actions)),
         allowed_origins: origins(new.allowed_origins)?,
         created_at: now,
         revoked_at: None,
     };
-    app.realtime.apps.create_key(key.clone(), caller.issuer(), KEYS_MAX).await.map_err(
-        |error| match error {
+    app.realtime
+        .apps
+        .create_key(key.clone(), caller.issuer(), KEYS_MAX)
+        .await
+        .map_err(|error| match error {
             StoreError::LimitReached => Refusal::saying(
                 ErrorCode::LimitReached,
                 format!("an app can have at most {KEYS_MAX} active keys. Revoke a key first"),
             ),
             other => other.into(),
-        },
-    )?;
-    Answer::created(&KeyView { secret: secret.map(Revealed::from), ..KeyView::from(&key) })
+        })?;
+    Answer::created(&KeyView {
+        secret: secret.map(Revealed::from),
+        ..KeyView::from(&key)
+    })
 }
 
 /// Lists the keys of an app, oldest first, without their secrets.
@@ -428,5 +515,8 @@ pub async fn revoke_key(app: State, caller: Caller, Pair(id, key): Pair<AppId, S
     let of = own_app(&app, &caller, id).await?;
     let key = app::named(&key).ok_or(ErrorCode::NotFound)?;
     let connections_closed = app.realtime.apps.revoke_key(of.id, key).await?;
-    Answer::ok(&KeyRevoked { revoked: true, connections_closed })
+    Answer::ok(&KeyRevoked {
+        revoked: true,
+        connections_closed,
+    })
 }

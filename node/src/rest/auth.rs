@@ -34,15 +34,32 @@ pub struct SessionAgent {
 }
 
 /// Opens an agent session that has the scopes of the caller's credential and does not outlive it.
-pub async fn open_session(app: &App, caller: &Caller, ttl_ms: i64) -> Result<(Secret, Timestamp), Refused> {
+pub async fn open_session(
+    app: &App,
+    caller: &Caller,
+    ttl_ms: i64,
+) -> Result<(Secret, Timestamp), Refused> {
     let agent = caller.acting()?;
     let expires_at = app.core.environment.now().plus_ms(ttl_ms);
-    let expires_at = caller.principal.expires_at.map_or(expires_at, |end| end.min(expires_at));
+    let expires_at = caller
+        .principal
+        .expires_at
+        .map_or(expires_at, |end| end.min(expires_at));
     let parent = Some(caller.principal.credential);
-    let terms =
-        Terms { scopes: caller.principal.scopes, expires_at: Some(expires_at), parent, ..Terms::default() };
-    let (credential, secret) = app.auth.issue(CredentialKind::Session, Owner::Agent(agent.id), terms);
-    let created = app.core.accounts.add_credential(credential, secret.hash()).await;
+    let terms = Terms {
+        scopes: caller.principal.scopes,
+        expires_at: Some(expires_at),
+        parent,
+        ..Terms::default()
+    };
+    let (credential, secret) =
+        app.auth
+            .issue(CredentialKind::Session, Owner::Agent(agent.id), terms);
+    let created = app
+        .core
+        .accounts
+        .add_credential(credential, secret.hash())
+        .await;
     created.map_err(|error| match error {
         // The key has been revoked meanwhile.
         StoreError::NotFound => ErrorCode::Unauthenticated.into(),
@@ -59,11 +76,15 @@ pub async fn authenticate(app: State, caller: Caller) -> Handled {
         return Err(ErrorCode::Forbidden.into());
     }
     let agent = caller.acting()?;
-    let (secret, expires_at) = open_session(&app, &caller, app.config.accounts.session_ttl_ms).await?;
+    let (secret, expires_at) =
+        open_session(&app, &caller, app.config.accounts.session_ttl_ms).await?;
     Answer::ok(&Session {
         token: Revealed::from(&secret),
         expires_at,
-        agent: SessionAgent { id: agent.id, name: agent.name.clone() },
+        agent: SessionAgent {
+            id: agent.id,
+            name: agent.name.clone(),
+        },
     })
 }
 
@@ -74,9 +95,16 @@ pub async fn logout(app: State, caller: Caller) -> Handled {
         return Err(ErrorCode::Forbidden.into());
     }
     let owner = owner(&caller)?;
-    let (revoked, _) =
-        app.core.accounts.revoke(owner, caller.principal.credential, false, "logged out").await?;
-    Answer::ok(&Revoked { revoked: true, connections_closed: None, credentials: revoked })
+    let (revoked, _) = app
+        .core
+        .accounts
+        .revoke(owner, caller.principal.credential, false, "logged out")
+        .await?;
+    Answer::ok(&Revoked {
+        revoked: true,
+        connections_closed: None,
+        credentials: revoked,
+    })
 }
 
 /// Rotates the key used for this request.
@@ -90,9 +118,19 @@ pub async fn rotate_key(app: State, caller: Caller) -> Handled {
     }
     let old = caller.principal.credential;
     let (scopes, expires_at) = (caller.principal.scopes, caller.principal.expires_at);
-    let terms = Terms { scopes, expires_at, ..Terms::default() };
-    let (credential, secret) = app.auth.issue(caller.principal.kind, owner(&caller)?, terms);
-    let credential = app.core.accounts.rotate(old, credential, secret.hash()).await?;
+    let terms = Terms {
+        scopes,
+        expires_at,
+        ..Terms::default()
+    };
+    let (credential, secret) = app
+        .auth
+        .issue(caller.principal.kind, owner(&caller)?, terms);
+    let credential = app
+        .core
+        .accounts
+        .rotate(old, credential, secret.hash())
+        .await?;
     Answer::ok(&Issued::new(&credential, &secret))
 }
 

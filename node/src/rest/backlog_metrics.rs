@@ -20,11 +20,19 @@ pub async fn refresh(app: &Arc<App>) {
     let app = app.clone();
     let counting = runtime::spawn(async move {
         let (gauges, started_ms) = (&app.metrics.backlog, app.core.environment.monotonic_ms());
-        let Some(mut due_ms) = gauges.due_ms.try_lock().ok().filter(|due_ms| **due_ms <= started_ms) else {
+        let Some(mut due_ms) = gauges
+            .due_ms
+            .try_lock()
+            .ok()
+            .filter(|due_ms| **due_ms <= started_ms)
+        else {
             return;
         };
-        let refreshed =
-            [refresh_tasks(&app).await, refresh_capabilities(&app).await, refresh_usage(&app).await];
+        let refreshed = [
+            refresh_tasks(&app).await,
+            refresh_capabilities(&app).await,
+            refresh_usage(&app).await,
+        ];
         FAILURES.note(refreshed.into_iter().collect::<StoreResult<()>>());
         let ended_ms = app.core.environment.monotonic_ms();
         *due_ms = ended_ms + ((ended_ms - started_ms) * PAUSE_PER_COST).clamp(100, 60_000);
@@ -34,14 +42,26 @@ pub async fn refresh(app: &Arc<App>) {
 
 async fn refresh_tasks(app: &App) -> StoreResult<()> {
     let (backlog, gauges) = (app.admin.backlog(None).await?, &app.metrics.backlog);
-    for (status, count) in [("pending", backlog.tasks_pending), ("in_progress", backlog.tasks_in_progress)] {
-        gauges.tasks_open.get_or_create(&[("status", status)]).set(count.cast_signed());
+    for (status, count) in [
+        ("pending", backlog.tasks_pending),
+        ("in_progress", backlog.tasks_in_progress),
+    ] {
+        gauges
+            .tasks_open
+            .get_or_create(&[("status", status)])
+            .set(count.cast_signed());
     }
-    gauges.tasks_waiting.set(backlog.tasks_waiting.cast_signed());
+    gauges
+        .tasks_waiting
+        .set(backlog.tasks_waiting.cast_signed());
     gauges.tasks_parked.set(backlog.tasks_parked.cast_signed());
     gauges.tasks_stuck.set(backlog.tasks_stuck.cast_signed());
-    gauges.queue_age.set(Duration::from_millis(backlog.queue_age_ms).as_secs_f64());
-    gauges.messages_waiting.set(backlog.messages_waiting.cast_signed());
+    gauges
+        .queue_age
+        .set(Duration::from_millis(backlog.queue_age_ms).as_secs_f64());
+    gauges
+        .messages_waiting
+        .set(backlog.messages_waiting.cast_signed());
     gauges.webhooks_due.set(backlog.webhooks_due.cast_signed());
     Ok(())
 }
@@ -52,8 +72,15 @@ async fn refresh_capabilities(app: &App) -> StoreResult<()> {
     let earlier = gauges.capabilities.lock().clone();
     let loads = app.admin.capability_loads(earlier.clone()).await?;
     let workers = app.admin.local_workers();
-    let families = [&gauges.queue_waiting, &gauges.queue_running, &app.metrics.queue_workers];
-    for capability in earlier.into_iter().filter(|capability| !loads.contains_key(capability)) {
+    let families = [
+        &gauges.queue_waiting,
+        &gauges.queue_running,
+        &app.metrics.queue_workers,
+    ];
+    for capability in earlier
+        .into_iter()
+        .filter(|capability| !loads.contains_key(capability))
+    {
         let label = [("capability", capability)];
         for family in families {
             family.remove(&label);
@@ -61,7 +88,11 @@ async fn refresh_capabilities(app: &App) -> StoreResult<()> {
     }
     for (capability, load) in &loads {
         let label = [("capability", capability.clone())];
-        let counts = [load.waiting, load.running, workers.get(capability).map_or(0, |count| *count as u64)];
+        let counts = [
+            load.waiting,
+            load.running,
+            workers.get(capability).map_or(0, |count| *count as u64),
+        ];
         for (family, count) in families.into_iter().zip(counts) {
             family.get_or_create(&label).set(count.cast_signed());
         }
@@ -74,13 +105,29 @@ async fn refresh_usage(app: &App) -> StoreResult<()> {
     let totals = app.core.quotas.totals().await?;
     let (gauges, limits) = (&app.metrics.backlog, &app.config.limits);
     for (owner, stored, quota) in [
-        ("users", totals.owned_bytes, limits.stored_bytes_per_owner_max),
-        ("none", totals.ownerless_bytes, limits.stored_bytes_ownerless_max),
+        (
+            "users",
+            totals.owned_bytes,
+            limits.stored_bytes_per_owner_max,
+        ),
+        (
+            "none",
+            totals.ownerless_bytes,
+            limits.stored_bytes_ownerless_max,
+        ),
     ] {
-        gauges.stored.get_or_create(&[("owner", owner)]).set(stored.cast_signed());
-        gauges.quota.get_or_create(&[("owner", owner)]).set(quota.cast_signed());
+        gauges
+            .stored
+            .get_or_create(&[("owner", owner)])
+            .set(stored.cast_signed());
+        gauges
+            .quota
+            .get_or_create(&[("owner", owner)])
+            .set(quota.cast_signed());
     }
-    gauges.users_at_quota.set(totals.users_at_quota.cast_signed());
+    gauges
+        .users_at_quota
+        .set(totals.users_at_quota.cast_signed());
     gauges.store_size.set(totals.store_bytes.cast_signed());
     Ok(())
 }

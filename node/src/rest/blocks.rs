@@ -26,7 +26,10 @@ pub struct Block {
 pub async fn list(app: State, caller: Caller) -> Handled {
     let agent = caller.acting()?.id;
     let blocks = app.core.agents.blocks_by(agent).await?;
-    let views = blocks.into_iter().map(|(agent_id, expires_at)| Block { agent_id, expires_at });
+    let views = blocks.into_iter().map(|(agent_id, expires_at)| Block {
+        agent_id,
+        expires_at,
+    });
     Answer::ok(&views.collect::<Vec<_>>())
 }
 
@@ -43,7 +46,10 @@ pub async fn create(app: State, caller: Caller, Body(block): Body<Block>) -> Han
         )
         .into());
     }
-    app.core.agents.block(caller.acting()?, block.agent_id, block.expires_at).await?;
+    app.core
+        .agents
+        .block(caller.acting()?, block.agent_id, block.expires_at)
+        .await?;
     Answer::created(&block)
 }
 

@@ -65,7 +65,9 @@ async fn answer(app: &Arc<App>, request: &Request<Bytes>, origin: &Origin, task:
         let Body(chunk) = Body::read(app, headers.get(CONTENT_TYPE), request.body(), &unread)?;
         accept(app, principal, headers, task, chunk).await
     };
-    let mut answer = handled.await.unwrap_or_else(|Refused(refusal)| Answer::refused(refusal));
+    let mut answer = handled
+        .await
+        .unwrap_or_else(|Refused(refusal)| Answer::refused(refusal));
     answer.compare(&RawRequest::of(request), &unread);
     answer
 }
@@ -92,12 +94,17 @@ pub async fn emit(
 ) -> Result<u64, Refused> {
     let (ack, answer) = Ack::request(app.core.environment.monotonic_ms());
     let core = app.core.clone();
-    let mut emitting =
-        Box::pin(async move { core.streams.emit(&principal, task, chunk, key.as_deref(), ack).await });
+    let mut emitting = Box::pin(async move {
+        core.streams
+            .emit(&principal, task, chunk, key.as_deref(), ack)
+            .await
+    });
     // A chunk that has to wait, as for its stream to open, gets a tokio task, so that a disconnect cannot leave the
     // work half done.
     if inline::scope(|| emitting.as_mut().now_or_never()).is_none() {
         app.handlers.spawn(Span::current().instrument(emitting));
     }
-    Ok(answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into()))?)
+    Ok(answer
+        .await
+        .unwrap_or_else(|_| Err(ErrorCode::Internal.into()))?)
 }

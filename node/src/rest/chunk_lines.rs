@@ -50,8 +50,11 @@ const RATE_WAIT_MS_MAX: u64 = 5_000;
 /// Bytes that a chunk's number adds to the request's idempotency key.
 const KEY_SUFFIX_BYTES: usize = 21;
 
-pub(super) const NEEDS: Needs =
-    Needs { body: BodyLimit::PerLine, duration: needs::Duration::Long, ..Needs::PLAIN };
+pub(super) const NEEDS: Needs = Needs {
+    body: BodyLimit::PerLine,
+    duration: needs::Duration::Long,
+    ..Needs::PLAIN
+};
 
 /// What every line has, unless it says otherwise.
 #[derive(Deserialize, IntoParams)]
@@ -76,11 +79,21 @@ impl FromRequest<Arc<App>> for LinesBody {
     type Rejection = Refused;
 
     async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, Refused> {
-        let unread = request.extensions().get::<IgnoredFields>().cloned().unwrap_or_default();
-        if let Some(body) = request.extensions().get::<Handover>().and_then(Handover::take) {
+        let unread = request
+            .extensions()
+            .get::<IgnoredFields>()
+            .cloned()
+            .unwrap_or_default();
+        if let Some(body) = request
+            .extensions()
+            .get::<Handover>()
+            .and_then(Handover::take)
+        {
             return Ok(Self(body, unread));
         }
-        let whole = Bytes::from_request(request, app).await.map_err(|_| ErrorCode::MalformedRequest)?;
+        let whole = Bytes::from_request(request, app)
+            .await
+            .map_err(|_| ErrorCode::MalformedRequest)?;
         Ok(Self(OpenBody::whole(whole), unread))
     }
 }
@@ -106,7 +119,12 @@ pub async fn emit_chunks(
     LinesBody(body, unread): LinesBody,
 ) -> Handled {
     let limits = &app.config.limits;
-    let key = request_key(&headers, limits.idempotency_key_bytes_max.saturating_sub(KEY_SUFFIX_BYTES))?;
+    let key = request_key(
+        &headers,
+        limits
+            .idempotency_key_bytes_max
+            .saturating_sub(KEY_SUFFIX_BYTES),
+    )?;
     app.core.cluster_usage.may_open_stream(&principal)?;
     let upload = Arc::new(Upload {
         task,
@@ -135,10 +153,18 @@ pub async fn emit_chunks(
     match inline::scoped(Box::pin(emitter.run(body))).await {
         Ok(()) => Answer::accepted(&emitter.done),
         Err((line, refusal)) => {
-            let message =
-                format!("line {line}: {}", refusal.message.as_deref().unwrap_or(refusal.code.meaning()));
-            let refusal = Refusal { message: Some(message), ..refusal };
-            Err(refusal.with("line", &line).with("accepted", &emitter.done.accepted).into())
+            let message = format!(
+                "line {line}: {}",
+                refusal.message.as_deref().unwrap_or(refusal.code.meaning())
+            );
+            let refusal = Refusal {
+                message: Some(message),
+                ..refusal
+            };
+            Err(refusal
+                .with("line", &line)
+                .with("accepted", &emitter.done.accepted)
+                .into())
         }
     }
 }
@@ -153,7 +179,10 @@ struct Upload {
 
 impl Connection for Upload {
     fn describe(&self) -> Description {
-        Description { topics: vec![task_stream_topic(self.task)], ..Description::of("chunks") }
+        Description {
+            topics: vec![task_stream_topic(self.task)],
+            ..Description::of("chunks")
+        }
     }
 
     fn end(&self, code: CloseCode, reason: &str) {
@@ -186,11 +215,18 @@ struct Position {
 
 impl Position {
     fn advance(&mut self, chunk: &ChunkRequest) {
-        let has_content = chunk.content.as_ref().is_some_and(|content| !content.is_empty());
+        let has_content = chunk
+            .content
+            .as_ref()
+            .is_some_and(|content| !content.is_empty());
         if has_content {
-            *self = Self { contents: self.contents + 1, keys: 0 };
+            *self = Self {
+                contents: self.contents + 1,
+                keys: 0,
+            };
         }
-        self.keys += u64::from((has_content || chunk.part.is_some()) && chunk.idempotency_key.is_none());
+        self.keys +=
+            u64::from((has_content || chunk.part.is_some()) && chunk.idempotency_key.is_none());
     }
 
     /// Older nodes count only `contents`. Every chunk that they store has the same key here, so a request that is
@@ -229,7 +265,9 @@ impl Emitter<'_> {
         let (mut lines, mut has_ended) = (Lines::default(), false);
         loop {
             let next_line = lines.number();
-            self.note_buffered(lines.unread_bytes()).await.map_err(|refusal| (next_line, refusal))?;
+            self.note_buffered(lines.unread_bytes())
+                .await
+                .map_err(|refusal| (next_line, refusal))?;
             match lines.next(limits.http_body_bytes_max) {
                 Ok(Some((number, line))) => {
                     self.emit(number, line).await?;
@@ -248,10 +286,15 @@ impl Emitter<'_> {
             }
             let next_line = lines.number();
             let stopped = |refusal| (next_line, refusal);
-            let next =
-                tokio::time::timeout(Duration::from_millis(limits.socket_idle_timeout_ms), body.next());
+            let next = tokio::time::timeout(
+                Duration::from_millis(limits.socket_idle_timeout_ms),
+                body.next(),
+            );
             let next = self.unless_ended(next).await.map_err(stopped)?;
-            match next.unwrap_or_else(|_| Err(ErrorCode::RequestTimeout.into())).map_err(stopped)? {
+            match next
+                .unwrap_or_else(|_| Err(ErrorCode::RequestTimeout.into()))
+                .map_err(stopped)?
+            {
                 Some(bytes) => lines.push(&bytes),
                 None => {
                     lines.end();
@@ -276,8 +319,10 @@ impl Emitter<'_> {
             let timeout = Duration::from_millis(self.app.config.limits.handshake_timeout_ms);
             let (admission, tenant) = (&self.app.admission, self.principal.tenant);
             let place = admission.large_bodies.take(tenant, 1).await?;
-            let bytes =
-                admission.large_bytes.take(tenant, self.app.config.limits.http_body_bytes_max).await?;
+            let bytes = admission
+                .large_bytes
+                .take(tenant, self.app.config.limits.http_body_bytes_max)
+                .await?;
             self.large = Some(([place, bytes], Box::pin(tokio::time::sleep(timeout))));
         }
         Ok(())
@@ -301,23 +346,36 @@ impl Emitter<'_> {
             let mut wait_ms = core.streams.chunk_wait_ms(&self.principal, task, now_ms);
             if wait_ms == 0 {
                 let (ack, mut answer) = Ack::request(now_ms);
-                core.streams.emit(&self.principal, task, chunk.clone(), key.as_deref(), ack).await;
+                core.streams
+                    .emit(&self.principal, task, chunk.clone(), key.as_deref(), ack)
+                    .await;
                 match answer.try_recv() {
-                    Err(oneshot::error::TryRecvError::Empty) => break self.in_flight.push((number, answer)),
+                    Err(oneshot::error::TryRecvError::Empty) => {
+                        break self.in_flight.push((number, answer));
+                    }
                     Ok(Ok(seq)) => break self.settle().await.map(|()| self.accept(seq))?,
                     // Another producer has taken the token.
-                    Ok(Err(Refusal { code: ErrorCode::RateLimited, retry_after_ms: Some(ms), .. })) => {
-                        wait_ms = ms
-                    }
+                    Ok(Err(Refusal {
+                        code: ErrorCode::RateLimited,
+                        retry_after_ms: Some(ms),
+                        ..
+                    })) => wait_ms = ms,
                     Ok(Err(refusal)) => return Err(stopped(refusal)),
                     Err(_) => return Err(stopped(ErrorCode::Internal.into())),
                 }
             }
             if wait_ms > RATE_WAIT_MS_MAX {
-                return Err(stopped(self.principal.tenant.stream_chunks(&core.limits).exceeded(wait_ms)));
+                return Err(stopped(
+                    self.principal
+                        .tenant
+                        .stream_chunks(&core.limits)
+                        .exceeded(wait_ms),
+                ));
             }
             self.settle().await?;
-            self.unless_ended(tokio::time::sleep(Duration::from_millis(wait_ms))).await.map_err(stopped)?;
+            self.unless_ended(tokio::time::sleep(Duration::from_millis(wait_ms)))
+                .await
+                .map_err(stopped)?;
         }
         Ok(())
     }
@@ -329,28 +387,40 @@ impl Emitter<'_> {
             Body::<ChunkRequest>::read(self.app, None, &text, &self.unread).map_err(|refusal| {
                 // Arrays and indented JSON are what people send by mistake.
                 let is_one_object = matches!(text.trim_ascii(), [b'{', .., b'}']);
-                let message =
-                    Some("expected one JSON object on each line, without an enclosing array".to_owned());
+                let message = Some(
+                    "expected one JSON object on each line, without an enclosing array".to_owned(),
+                );
                 if is_one_object {
                     refusal
                 } else {
-                    Refusal { message, ..ErrorCode::MalformedRequest.into() }
+                    Refusal {
+                        message,
+                        ..ErrorCode::MalformedRequest.into()
+                    }
                 }
             })?;
-        Ok(ChunkRequest { attempt: chunk.attempt.or(self.attempt), ..chunk })
+        Ok(ChunkRequest {
+            attempt: chunk.attempt.or(self.attempt),
+            ..chunk
+        })
     }
 
     /// Waits for the acknowledgements of all lines that were emitted.
     async fn settle(&mut self) -> Result<(), Stopped> {
         for (number, answer) in std::mem::take(&mut self.in_flight) {
-            let answer = answer.await.unwrap_or_else(|_| Err(ErrorCode::Internal.into()));
+            let answer = answer
+                .await
+                .unwrap_or_else(|_| Err(ErrorCode::Internal.into()));
             self.accept(answer.map_err(|refusal| (number, refusal))?);
         }
         Ok(())
     }
 
     fn accept(&mut self, seq: u64) {
-        self.done = EmittedLines { accepted: self.done.accepted + 1, seq };
+        self.done = EmittedLines {
+            accepted: self.done.accepted + 1,
+            seq,
+        };
     }
 
     /// Waits, unless the request is ended or its deadline passes.

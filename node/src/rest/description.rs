@@ -66,11 +66,22 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
 /// Replaces error responses with references to `shared`, where each is named after its status, such as `NotFound`.
 /// The first operation with a status defines the shared response. One that differs from it stays in its operation.
 fn share_errors(path: &str, operation: &mut Map<String, Value>, shared: &mut Map<String, Value>) {
-    let prefix = if path.starts_with("/v1/") { "Realtime" } else { "" };
-    let responses = operation.get_mut("responses").and_then(Value::as_object_mut);
+    let prefix = if path.starts_with("/v1/") {
+        "Realtime"
+    } else {
+        ""
+    };
+    let responses = operation
+        .get_mut("responses")
+        .and_then(Value::as_object_mut);
     for (status, response) in responses.into_iter().flatten() {
-        let status = status.parse::<StatusCode>().ok().filter(|status| status.as_u16() >= 400);
-        let Some(reason) = status.and_then(|status| status.canonical_reason()) else { continue };
+        let status = status
+            .parse::<StatusCode>()
+            .ok()
+            .filter(|status| status.as_u16() >= 400);
+        let Some(reason) = status.and_then(|status| status.canonical_reason()) else {
+            continue;
+        };
         let name = format!("{prefix}{}", reason.replace(' ', ""));
         if shared.entry(&name).or_insert_with(|| response.clone()) == response {
             *response = json!({ "$ref": format!("#/components/responses/{name}") });
@@ -80,7 +91,9 @@ fn share_errors(path: &str, operation: &mut Map<String, Value>, shared: &mut Map
 
 /// OpenAPI requires a description for every response.
 fn describe_answers(operation: &mut Map<String, Value>) {
-    let answers = operation.get_mut("responses").and_then(Value::as_object_mut);
+    let answers = operation
+        .get_mut("responses")
+        .and_then(Value::as_object_mut);
     for (status, answer) in answers.into_iter().flatten() {
         let text = match status.as_str() {
             "201" => "The resource was created.",
@@ -95,7 +108,10 @@ fn describe_answers(operation: &mut Map<String, Value>) {
 
 /// Adds `Idempotency-Key` to mutating operations that have an authenticated caller.
 fn take_key(operation: &mut Map<String, Value>, limits: &Limits) {
-    if operation.get("security").is_some_and(|security| *security == json!([{}])) {
+    if operation
+        .get("security")
+        .is_some_and(|security| *security == json!([{}]))
+    {
         return;
     }
     let parameters = operation.entry("parameters").or_insert_with(|| json!([]));
@@ -147,10 +163,21 @@ fn refuse_bodies(operation: &mut Map<String, Value>) {
     if !operation.contains_key("requestBody") {
         return;
     }
-    let Some(responses) = operation.get_mut("responses").and_then(Value::as_object_mut) else { return };
+    let Some(responses) = operation
+        .get_mut("responses")
+        .and_then(Value::as_object_mut)
+    else {
+        return;
+    };
     for (status, description) in [
-        ("413", "The body is larger than `limits.http_body_bytes_max`, before or after decompression."),
-        ("415", "The body is not JSON (a form, for example), or its Content-Encoding is not supported."),
+        (
+            "413",
+            "The body is larger than `limits.http_body_bytes_max`, before or after decompression.",
+        ),
+        (
+            "415",
+            "The body is not JSON (a form, for example), or its Content-Encoding is not supported.",
+        ),
     ] {
         let envelope = json!({ "$ref": format!("{SCHEMAS}Envelope_Json") });
         responses.entry(status).or_insert(json!({
@@ -192,7 +219,9 @@ fn takes_anything(schema: &Value) -> bool {
     let says = |name: &str| schema.get(name).is_some();
     match schema.get("$ref") {
         reference @ Some(_) => schema_name(reference) == Some("Json"),
-        None => !["type", "oneOf", "anyOf", "allOf", "enum", "const"].into_iter().any(says),
+        None => !["type", "oneOf", "anyOf", "allOf", "enum", "const"]
+            .into_iter()
+            .any(says),
     }
 }
 
@@ -202,8 +231,11 @@ fn plain_nulls(value: &mut Value) {
     change(value, &mut |fields| {
         let choices = fields.get("oneOf").and_then(Value::as_array);
         let others = choices.filter(|choices| choices.contains(&null));
-        let anything = others
-            .and_then(|choices| choices.iter().find(|choice| **choice != null && takes_anything(choice)));
+        let anything = others.and_then(|choices| {
+            choices
+                .iter()
+                .find(|choice| **choice != null && takes_anything(choice))
+        });
         if let Some(Value::Object(anything)) = anything.cloned() {
             fields.remove("oneOf");
             fields.extend(anything);
@@ -214,7 +246,9 @@ fn plain_nulls(value: &mut Value) {
 /// Names of the schemas to which a part of the document refers.
 fn references(value: &Value) -> Vec<String> {
     let mut found = Vec::new();
-    visit(value, &mut |part| found.extend(schema_name(part.get("$ref")).map(str::to_owned)));
+    visit(value, &mut |part| {
+        found.extend(schema_name(part.get("$ref")).map(str::to_owned))
+    });
     found
 }
 
@@ -232,14 +266,22 @@ fn reached(document: &Value, mut pending: Vec<String>) -> BTreeSet<String> {
 
 /// Amounts are strings in responses, but requests may also use numbers.
 fn amounts_given(document: &mut Value) {
-    let items = document.get("paths").and_then(Value::as_object).into_iter().flat_map(Map::values);
+    let items = document
+        .get("paths")
+        .and_then(Value::as_object)
+        .into_iter()
+        .flat_map(Map::values);
     let operations = items.filter_map(Value::as_object).flat_map(Map::values);
     let bodies = operations.filter_map(|operation| operation.get("requestBody"));
     let requested = reached(document, bodies.flat_map(references).collect());
-    let schemas = document.pointer_mut("/components/schemas").and_then(Value::as_object_mut);
+    let schemas = document
+        .pointer_mut("/components/schemas")
+        .and_then(Value::as_object_mut);
     let Some(schemas) = schemas else { return };
     for name in requested {
-        let Some(schema) = schemas.get_mut(&name) else { continue };
+        let Some(schema) = schemas.get_mut(&name) else {
+            continue;
+        };
         change(schema, &mut |fields| {
             if schema_name(fields.get("$ref")) == Some("Amount") {
                 fields.insert("$ref".into(), format!("{SCHEMAS}AmountGiven").into());

@@ -46,12 +46,19 @@ impl DiscoverParams {
     fn query(&self) -> Result<Query, Refused> {
         let amount = |text: &Option<String>, field| {
             let parsed = text.as_deref().map(Amount::parse).transpose();
-            parsed.map_err(|error| Refusal::field(ErrorCode::InvalidAmount, field, error.to_string()))
+            parsed
+                .map_err(|error| Refusal::field(ErrorCode::InvalidAmount, field, error.to_string()))
         };
-        if self.min_reputation.is_some_and(|reputation| !reputation.is_finite()) {
-            return Err(
-                Refusal::field(ErrorCode::InvalidPayload, "min_reputation", "must be a number").into()
-            );
+        if self
+            .min_reputation
+            .is_some_and(|reputation| !reputation.is_finite())
+        {
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "min_reputation",
+                "must be a number",
+            )
+            .into());
         }
         let status = match (self.online_only, self.status) {
             (Some(true), None) => AvailabilityFilter::Connected,
@@ -64,7 +71,11 @@ impl DiscoverParams {
             max_price: amount(&self.max_price, "max_price")?,
         };
         let sort_by = self.sort_by.unwrap_or_default();
-        Ok(Query { capability: self.capability.clone(), filters: Some(filters), sort_by })
+        Ok(Query {
+            capability: self.capability.clone(),
+            filters: Some(filters),
+            sort_by,
+        })
     }
 }
 
@@ -73,7 +84,11 @@ impl DiscoverParams {
 /// Online agents come first, and results are then ordered by `sort_by`.
 #[utoipa::path(get, path = "/api/v1/agents/discover", params(DiscoverParams),
     responses((status = 200, body = Envelope<Vec<Found>>), Refusals))]
-pub async fn discover(app: State, caller: Caller, Params(params): Params<DiscoverParams>) -> Handled {
+pub async fn discover(
+    app: State,
+    caller: Caller,
+    Params(params): Params<DiscoverParams>,
+) -> Handled {
     let limit = params.limit.unwrap_or(app.config.limits.page_items_default);
     if limit == 0 || limit > app.config.limits.discover_results_max {
         let most = limit!(app.config.limits, discover_results_max);
@@ -87,11 +102,18 @@ pub async fn discover(app: State, caller: Caller, Params(params): Params<Discove
     }
     let skipped = skipped(params.cursor.as_deref(), &app)?;
     if skipped > RANKED_MAX {
-        let message = format!("you cannot page beyond the first {RANKED_MAX} results. Narrow the search");
+        let message =
+            format!("you cannot page beyond the first {RANKED_MAX} results. Narrow the search");
         return Err(Refusal::field(ErrorCode::InvalidPayload, "cursor", message).into());
     }
     Answer::ranked(
-        find(&app.core, &caller.principal, &params.query()?, skipped + limit + 1).await?,
+        find(
+            &app.core,
+            &caller.principal,
+            &params.query()?,
+            skipped + limit + 1,
+        )
+        .await?,
         skipped,
         limit,
     )
@@ -111,10 +133,19 @@ pub struct Capability {
     responses((status = 200, body = Envelope<Vec<Capability>>), Refusals))]
 pub async fn capabilities(app: State, _: Caller, Params(page): Params<PageParams>) -> Handled {
     let skipped = skipped(page.cursor.as_deref(), &app)?;
-    let limit = PageParams { limit: page.limit.or(Some(app.config.limits.page_items_max)), ..page }
-        .request(&app)?
-        .limit;
-    let capabilities = app.core.agents.capabilities(skipped.saturating_add(limit + 1)).await?;
-    let views = capabilities.into_iter().map(|(capability, agents)| Capability { capability, agents });
+    let limit = PageParams {
+        limit: page.limit.or(Some(app.config.limits.page_items_max)),
+        ..page
+    }
+    .request(&app)?
+    .limit;
+    let capabilities = app
+        .core
+        .agents
+        .capabilities(skipped.saturating_add(limit + 1))
+        .await?;
+    let views = capabilities
+        .into_iter()
+        .map(|(capability, agents)| Capability { capability, agents });
     Answer::ranked(views.collect(), skipped, limit)
 }

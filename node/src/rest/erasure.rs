@@ -31,10 +31,18 @@ async fn erase(app: &App, subject: Subject) -> Handled {
     let is_end_user = matches!(subject, Subject::EndUser(..));
     let counts = app.erasure.erase(subject).await?;
     let tasks_deleted = counts.map(|counts| counts.tasks);
-    let found =
-        is_end_user.then_some(counts.is_none_or(|counts| counts.tasks + counts.files + counts.schedules > 0));
-    let erased = Erased { removed: tasks_deleted.is_some(), tasks_deleted, found };
-    if erased.removed { Answer::ok(&erased) } else { Answer::accepted(&erased) }
+    let found = is_end_user
+        .then_some(counts.is_none_or(|counts| counts.tasks + counts.files + counts.schedules > 0));
+    let erased = Erased {
+        removed: tasks_deleted.is_some(),
+        tasks_deleted,
+        found,
+    };
+    if erased.removed {
+        Answer::ok(&erased)
+    } else {
+        Answer::accepted(&erased)
+    }
 }
 
 /// Deletes a finished task with its output, checkpoints, messages and children.
@@ -55,8 +63,11 @@ pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> Hand
     params(("name" = String, Path, description = "The end user's id. This is the `sub` claim of the user's token, and the `external_client` of the user's tasks.")),
     responses((status = 200, body = Envelope<Erased>), (status = 202, body = Envelope<Erased>), Refusals))]
 pub async fn remove_external_client(app: State, caller: Caller, Id(name): Id<String>) -> Handled {
-    let owner =
-        ConversationOwner::new(caller.principal.acting_agent()?, Some(name.clone()), &app.config.limits)?;
+    let owner = ConversationOwner::new(
+        caller.principal.acting_agent()?,
+        Some(name.clone()),
+        &app.config.limits,
+    )?;
     erase(&app, Subject::EndUser(owner.client, name)).await
 }
 

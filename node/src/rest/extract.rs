@@ -38,7 +38,11 @@ use crate::http::unread::IgnoredFields;
 pub type State = axum::extract::State<Arc<App>>;
 
 fn origin(parts: &Parts) -> Result<Origin, Refused> {
-    parts.extensions.get::<Origin>().cloned().ok_or(Refused(ErrorCode::Internal.into()))
+    parts
+        .extensions
+        .get::<Origin>()
+        .cloned()
+        .ok_or(Refused(ErrorCode::Internal.into()))
 }
 
 impl FromRequestParts<Arc<App>> for Origin {
@@ -95,8 +99,16 @@ fn authenticate<'a>(
         let secret = presented_secret(&parts.headers);
         let choice = choice(&parts.headers);
         let caller = match check {
-            Check::Fresh => app.auth.caller(secret.as_ref(), choice, origin.address).await?,
-            Check::Recent => app.auth.frequent_caller(secret.as_ref(), choice, origin.address).await?,
+            Check::Fresh => {
+                app.auth
+                    .caller(secret.as_ref(), choice, origin.address)
+                    .await?
+            }
+            Check::Recent => {
+                app.auth
+                    .frequent_caller(secret.as_ref(), choice, origin.address)
+                    .await?
+            }
         };
         admit(app, &caller.principal, scope, &origin)?;
         Ok(caller)
@@ -110,24 +122,40 @@ impl FromRequestParts<Arc<App>> for FrequentCaller {
     type Rejection = Refused;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
-        authenticate(parts, app, scope_of(parts), Check::Recent).await.map(Self)
+        authenticate(parts, app, scope_of(parts), Check::Recent)
+            .await
+            .map(Self)
     }
 }
 
 /// The agent that a user wants to act as. A non-text header matches none.
 fn choice(headers: &HeaderMap) -> Option<&str> {
-    headers.get("x-agent-id").map(|value| value.to_str().unwrap_or("?"))
+    headers
+        .get("x-agent-id")
+        .map(|value| value.to_str().unwrap_or("?"))
 }
 
 /// Requires `scope` and applies the rate limit.
-pub(super) fn admit(app: &App, principal: &Principal, scope: Scope, origin: &Origin) -> Result<(), Refusal> {
+pub(super) fn admit(
+    app: &App,
+    principal: &Principal,
+    scope: Scope,
+    origin: &Origin,
+) -> Result<(), Refusal> {
     principal.require(scope)?;
     let now_ms = app.core.environment.monotonic_ms();
-    let taken = app.core.cluster_usage.take_request(principal.credential, principal.tenant);
+    let taken = app
+        .core
+        .cluster_usage
+        .take_request(principal.credential, principal.tenant);
     let burst = principal.tenant.requests(&app.config.limits).value.burst;
-    let _once = origin
-        .allowance
-        .set((burst, app.core.cluster_usage.requests.remaining(&principal.credential, now_ms)));
+    let _once = origin.allowance.set((
+        burst,
+        app.core
+            .cluster_usage
+            .requests
+            .remaining(&principal.credential, now_ms),
+    ));
     taken
 }
 
@@ -135,12 +163,19 @@ pub(super) fn admit(app: &App, principal: &Principal, scope: Scope, origin: &Ori
 pub struct Producer(pub Principal);
 
 impl Producer {
-    pub(super) async fn of(app: &App, headers: &HeaderMap, origin: &Origin) -> Result<Self, Refused> {
+    pub(super) async fn of(
+        app: &App,
+        headers: &HeaderMap,
+        origin: &Origin,
+    ) -> Result<Self, Refused> {
         let secret = presented_secret(headers);
         if app.auth.is_operator(secret.as_ref(), origin.address) {
             return Err(super::operator::changes_nothing());
         }
-        let principal = app.auth.principal(secret.as_ref(), choice(headers), origin.address).await?;
+        let principal = app
+            .auth
+            .principal(secret.as_ref(), choice(headers), origin.address)
+            .await?;
         admit(app, &principal, Scope::Write, origin)?;
         Ok(Self(principal))
     }
@@ -158,7 +193,9 @@ impl Caller {
     /// The agent the caller acts as; an error if there is none.
     pub fn acting(&self) -> Result<&Arc<Agent>, Refusal> {
         self.principal.acting_agent()?;
-        self.agent.as_ref().ok_or_else(|| ErrorCode::Forbidden.into())
+        self.agent
+            .as_ref()
+            .ok_or_else(|| ErrorCode::Forbidden.into())
     }
 }
 
@@ -169,7 +206,9 @@ impl FromRequestParts<Arc<App>> for Operator {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
         let origin = origin(parts)?;
-        app.auth.operator(presented_secret(&parts.headers).as_ref(), origin.address).await?;
+        app.auth
+            .operator(presented_secret(&parts.headers).as_ref(), origin.address)
+            .await?;
         Ok(Self)
     }
 }
@@ -180,7 +219,10 @@ pub struct Body<T>(pub T);
 impl<T: DeserializeOwned> FromRequest<Arc<App>> for Body<T> {
     type Rejection = Refused;
 
-    async fn from_request(request: Request<axum::body::Body>, app: &Arc<App>) -> Result<Self, Refused> {
+    async fn from_request(
+        request: Request<axum::body::Body>,
+        app: &Arc<App>,
+    ) -> Result<Self, Refused> {
         let (content_type, bytes, left) = receive(request).await?;
         Ok(Self::read(app, content_type.as_ref(), &bytes, &left)?)
     }
@@ -189,9 +231,15 @@ impl<T: DeserializeOwned> FromRequest<Arc<App>> for Body<T> {
 async fn receive(
     request: Request<axum::body::Body>,
 ) -> Result<(Option<HeaderValue>, Bytes, IgnoredFields), Refused> {
-    let left = request.extensions().get::<IgnoredFields>().cloned().unwrap_or_default();
+    let left = request
+        .extensions()
+        .get::<IgnoredFields>()
+        .cloned()
+        .unwrap_or_default();
     let content_type = request.headers().get(CONTENT_TYPE).cloned();
-    let bytes = Bytes::from_request(request, &()).await.map_err(|_| ErrorCode::MalformedRequest)?;
+    let bytes = Bytes::from_request(request, &())
+        .await
+        .map_err(|_| ErrorCode::MalformedRequest)?;
     Ok((content_type, bytes, left))
 }
 
@@ -204,7 +252,8 @@ impl<T: DeserializeOwned> Body<T> {
     ) -> Result<Self, Refusal> {
         let read = read_known(bytes, app.config.limits.json_depth_max);
         let content_type = content_type.and_then(|value| value.to_str().ok());
-        let (body, unread) = read.map_err(|refusal| no_json(refusal, &essence(content_type), bytes))?;
+        let (body, unread) =
+            read.map_err(|refusal| no_json(refusal, &essence(content_type), bytes))?;
         left.of_body::<T>(unread);
         Ok(Self(body))
     }
@@ -224,7 +273,8 @@ fn no_json(refusal: Refusal, content_type: &str, body: &[u8]) -> Refusal {
     }
     let is_form = content_type.contains("form");
     let what = if is_form { "a form" } else { "not JSON" };
-    let message = format!("the body is {what}; send a JSON object, with Content-Type: application/json");
+    let message =
+        format!("the body is {what}; send a JSON object, with Content-Type: application/json");
     Refusal::saying(ErrorCode::UnsupportedMediaType, message)
 }
 
@@ -237,7 +287,10 @@ pub fn read_body<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<
 }
 
 /// Like [`read_body`], but also returns the unknown field names.
-fn read_known<T: DeserializeOwned>(bytes: &[u8], depth_max: usize) -> Result<(T, Vec<String>), Refusal> {
+fn read_known<T: DeserializeOwned>(
+    bytes: &[u8],
+    depth_max: usize,
+) -> Result<(T, Vec<String>), Refusal> {
     let text = json_text(bytes, depth_max)?;
     // Check names first: a misspelled field would otherwise be reported as missing.
     let unread = unread::<T>(text)?;
@@ -269,7 +322,9 @@ impl<T: FromStr + Send> FromRequestParts<Arc<App>> for Id<T> {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
         let not_found = || Refused(ErrorCode::NotFound.into());
-        let Path(text) = Path::<String>::from_request_parts(parts, app).await.map_err(|_| not_found())?;
+        let Path(text) = Path::<String>::from_request_parts(parts, app)
+            .await
+            .map_err(|_| not_found())?;
         text.parse().map(Self).map_err(|_| not_found())
     }
 }
@@ -305,8 +360,9 @@ impl<A: FromStr + Send, B: FromStr + Send> FromRequestParts<Arc<App>> for Pair<A
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
         let not_found = || Refused(ErrorCode::NotFound.into());
-        let Path((a, b)) =
-            Path::<(String, String)>::from_request_parts(parts, app).await.map_err(|_| not_found())?;
+        let Path((a, b)) = Path::<(String, String)>::from_request_parts(parts, app)
+            .await
+            .map_err(|_| not_found())?;
         match (a.parse(), b.parse()) {
             (Ok(a), Ok(b)) => Ok(Self(a, b)),
             _ => Err(not_found()),
@@ -322,7 +378,11 @@ impl FromRequestParts<Arc<App>> for Key {
     type Rejection = Refused;
 
     async fn from_request_parts(parts: &mut Parts, _app: &Arc<App>) -> Result<Self, Refused> {
-        Ok(parts.extensions.get::<Self>().copied().unwrap_or(Self(None)))
+        Ok(parts
+            .extensions
+            .get::<Self>()
+            .copied()
+            .unwrap_or(Self(None)))
     }
 }
 
@@ -337,7 +397,11 @@ impl<T: DeserializeOwned> FromRequestParts<Arc<App>> for Params<T> {
     type Rejection = Refused;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
-        let Read { params, unread, sent_as } = query::read(&parts.uri, &app.config.limits)?;
+        let Read {
+            params,
+            unread,
+            sent_as,
+        } = query::read(&parts.uri, &app.config.limits)?;
         if let Some(left) = parts.extensions.get::<IgnoredFields>() {
             left.of_query(unread, sent_as);
         }
@@ -387,8 +451,15 @@ impl PageParams {
 
 /// Where a page of a ranked list begins, for which a cursor holds how many items came before.
 pub fn skipped(cursor: Option<&str>, app: &App) -> Result<usize, Refusal> {
-    let after = PageParams { limit: Some(1), cursor: cursor.map(str::to_owned) }.request(app)?.after;
-    Ok(after.map_or(0, |after| usize::try_from(u128::from_be_bytes(after)).unwrap_or(usize::MAX)))
+    let after = PageParams {
+        limit: Some(1),
+        cursor: cursor.map(str::to_owned),
+    }
+    .request(app)?
+    .after;
+    Ok(after.map_or(0, |after| {
+        usize::try_from(u128::from_be_bytes(after)).unwrap_or(usize::MAX)
+    }))
 }
 
 /// The inverse of [`write_cursor`]; `None` for an invalid cursor.
@@ -415,27 +486,48 @@ mod tests {
         assert_eq!(read(b" {\"n\":7} "), Ok(Thing { n: 7 }));
         assert_eq!(read(b"{\"n\":7"), Err(ErrorCode::MalformedRequest));
         assert_eq!(read(b"\xFF"), Err(ErrorCode::MalformedRequest));
-        assert_eq!(read("[".repeat(65).as_bytes()), Err(ErrorCode::MalformedRequest));
+        assert_eq!(
+            read("[".repeat(65).as_bytes()),
+            Err(ErrorCode::MalformedRequest)
+        );
         assert_eq!(read(b"[7]"), Err(ErrorCode::InvalidPayload));
         assert_eq!(read(b"{\"n\":\"x\"}"), Err(ErrorCode::InvalidPayload));
-        assert_eq!(read(b"{\"n\":9999999999999999999999}"), Err(ErrorCode::InvalidPayload));
+        assert_eq!(
+            read(b"{\"n\":9999999999999999999999}"),
+            Err(ErrorCode::InvalidPayload)
+        );
     }
 
     #[test]
     fn a_parameter_that_does_not_fit_is_named_but_not_repeated() {
         let read = |query: &'static str| {
             let uri = Uri::from_static(query);
-            let refusal = read_query::<crate::rest::tasks::ListParams>(&uri).err().unwrap();
-            (refusal.field.unwrap_or_default().into_owned(), refusal.message.unwrap_or_default())
+            let refusal = read_query::<crate::rest::tasks::ListParams>(&uri)
+                .err()
+                .unwrap();
+            (
+                refusal.field.unwrap_or_default().into_owned(),
+                refusal.message.unwrap_or_default(),
+            )
         };
-        let named = |field: &str, message: &str| (field.to_owned(), format!("`{field}`: {message}"));
-        assert_eq!(read("/?limit=secret"), named("limit", "expected a non-negative integer"));
-        assert_eq!(read("/?role=secret"), named("role", "expected `client` or `provider`"));
+        let named =
+            |field: &str, message: &str| (field.to_owned(), format!("`{field}`: {message}"));
+        assert_eq!(
+            read("/?limit=secret"),
+            named("limit", "expected a non-negative integer")
+        );
+        assert_eq!(
+            read("/?role=secret"),
+            named("role", "expected `client` or `provider`")
+        );
         assert_eq!(read("/?role=a:%20b,%20expected%20c").0, "role");
         assert!(!read("/?limit=1&limit=2").1.contains('1'));
         assert_eq!(
             read("/?limit=1&capability=a%00b"),
-            ("capability".into(), "`capability` must not contain U+0000".into())
+            (
+                "capability".into(),
+                "`capability` must not contain U+0000".into()
+            )
         );
     }
 
@@ -449,12 +541,22 @@ mod tests {
                 .unwrap();
             scope_of(&request.into_parts().0)
         };
-        for accept in ["text/event-stream", "Text/Event-Stream", "application/json, TEXT/EVENT-STREAM;q=0.9"]
-        {
-            assert_eq!(scope("/api/v1/tasks/{id}/stream", accept), Scope::Connect, "{accept}");
+        for accept in [
+            "text/event-stream",
+            "Text/Event-Stream",
+            "application/json, TEXT/EVENT-STREAM;q=0.9",
+        ] {
+            assert_eq!(
+                scope("/api/v1/tasks/{id}/stream", accept),
+                Scope::Connect,
+                "{accept}"
+            );
             assert_eq!(scope("/api/v1/tasks/{id}", accept), Scope::Read, "{accept}");
         }
-        assert_eq!(scope("/api/v1/tasks/{id}/stream", "application/json"), Scope::Read);
+        assert_eq!(
+            scope("/api/v1/tasks/{id}/stream", "application/json"),
+            Scope::Read
+        );
     }
 
     #[test]

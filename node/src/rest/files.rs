@@ -65,16 +65,31 @@ pub async fn upload_file(
     Params(params): Params<UploadParams>,
     Extension(body): Extension<RawBody>,
 ) -> Handled {
-    let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let media_type = headers
+        .get(CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default();
     require_plain_body(&headers, media_type)?;
-    let new =
-        NewFile { name: params.name.unwrap_or_default(), media_type: media_type.into(), size: body.size };
+    let new = NewFile {
+        name: params.name.unwrap_or_default(),
+        media_type: media_type.into(),
+        size: body.size,
+    };
     let piece_bytes = app.core.files.piece_bytes() as usize;
-    let _memory = app.admission.large_bytes.take(party.principal().tenant, piece_bytes).await?;
+    let _memory = app
+        .admission
+        .large_bytes
+        .take(party.principal().tenant, piece_bytes)
+        .await?;
     let tasks = &app.core.tasks;
     let file = match (params.task_id, &party) {
         (Some(task), Party::Account(caller)) => {
-            Box::pin(tasks.files.upload_for_task(caller.acting()?, task, &new, body.into_stream())).await?
+            Box::pin(
+                tasks
+                    .files
+                    .upload_for_task(caller.acting()?, task, &new, body.into_stream()),
+            )
+            .await?
         }
         (Some(_), Party::EndUser(_)) => {
             return Err(Refusal::field(
@@ -85,8 +100,10 @@ pub async fn upload_file(
             .into());
         }
         (None, _) => {
-            let uploader =
-                Uploader::new(party.sender()?, party.owner(&app, params.external_client)?.external_client);
+            let uploader = Uploader::new(
+                party.sender()?,
+                party.owner(&app, params.external_client)?.external_client,
+            );
             Box::pin(tasks.files.upload(&uploader, &new, body.into_stream())).await?
         }
     };
@@ -116,12 +133,18 @@ pub async fn download_file(
     Id(id): Id<FileId>,
     Params(of): Params<ReaderParams>,
 ) -> Result<Response, Refused> {
-    let file = app.core.tasks.files.readable(party.requester(), id, of.task_id).await?;
+    let file = app
+        .core
+        .tasks
+        .files
+        .readable(party.requester(), id, of.task_id)
+        .await?;
     let mut response = download::respond(&app, party.principal().tenant, file, &headers).await?;
     // A browser's cache would give the file to the next person who signs in.
-    response
-        .headers_mut()
-        .insert(http::header::CACHE_CONTROL, http::HeaderValue::from_static("private, no-cache"));
+    response.headers_mut().insert(
+        http::header::CACHE_CONTROL,
+        http::HeaderValue::from_static("private, no-cache"),
+    );
     Ok(response)
 }
 
@@ -134,7 +157,14 @@ pub async fn show_file(
     Id(id): Id<FileId>,
     Params(of): Params<ReaderParams>,
 ) -> Handled {
-    Answer::ok(&app.core.tasks.files.readable(party.requester(), id, of.task_id).await?.view())
+    Answer::ok(
+        &app.core
+            .tasks
+            .files
+            .readable(party.requester(), id, of.task_id)
+            .await?
+            .view(),
+    )
 }
 
 /// Deletes a file that is not attached to any task.
@@ -183,9 +213,16 @@ pub async fn sign_file_url(
         let message = format!("must be from 1 to {LONGEST_MS}");
         return Err(Refusal::field(ErrorCode::InvalidPayload, "expires_in_ms", message).into());
     }
-    app.core.tasks.files.readable(party.requester(), id, of.task_id).await?;
+    app.core
+        .tasks
+        .files
+        .readable(party.requester(), id, of.task_id)
+        .await?;
     let expires_at = app.core.environment.now().plus_ms(lasts_ms);
-    Answer::ok(&FileUrl { url: app.core.files.signer.url(&base, id, expires_at).into(), expires_at })
+    Answer::ok(&FileUrl {
+        url: app.core.files.signer.url(&base, id, expires_at).into(),
+        expires_at,
+    })
 }
 
 /// The query of a signed address.
@@ -212,7 +249,11 @@ pub async fn download_signed_file(
     Id(id): Id<FileId>,
     Params(signed): Params<SignedParams>,
 ) -> Result<Response, Refused> {
-    let file = app.core.files.signed_file(id, signed.expires, &signed.signature).await?;
+    let file = app
+        .core
+        .files
+        .signed_file(id, signed.expires, &signed.signature)
+        .await?;
     Ok(download::respond(&app, app.auth.tenant(None, origin.address), file, &headers).await?)
 }
 
@@ -222,6 +263,19 @@ pub async fn download_signed_file(
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/files", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<Vec<FileView>>), Refusals))]
 pub async fn list_task_files(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
-    app.core.tasks.access.as_party(Requester::Account(&caller.principal), id).await?;
-    Answer::ok(&app.core.tasks.files.of_task(id).await?.iter().map(StoredFile::view).collect::<Vec<_>>())
+    app.core
+        .tasks
+        .access
+        .as_party(Requester::Account(&caller.principal), id)
+        .await?;
+    Answer::ok(
+        &app.core
+            .tasks
+            .files
+            .of_task(id)
+            .await?
+            .iter()
+            .map(StoredFile::view)
+            .collect::<Vec<_>>(),
+    )
 }

@@ -19,7 +19,11 @@ use crate::auth::Caller;
 use crate::http::answer::{Answer, Handled, Refused};
 
 /// The handoff, if the caller may see it, and whether the caller is its recipient.
-async fn visible(app: &App, caller: &Caller, id: MessageId) -> Result<((Handoff, Task), bool), Refused> {
+async fn visible(
+    app: &App,
+    caller: &Caller,
+    id: MessageId,
+) -> Result<((Handoff, Task), bool), Refused> {
     let found = app.core.handoffs.of(id).await?;
     let messages = &app.core.messages;
     let received = messages.is_own(&caller.principal, found.0.to).await?;
@@ -33,12 +37,20 @@ async fn visible(app: &App, caller: &Caller, id: MessageId) -> Result<((Handoff,
 async fn as_recipient(app: &App, caller: &Caller, id: MessageId) -> Result<(), Refused> {
     caller.principal.require(Scope::Write)?;
     let (_, received) = visible(app, caller, id).await?;
-    if received { Ok(()) } else { Err(ErrorCode::Forbidden.into()) }
+    if received {
+        Ok(())
+    } else {
+        Err(ErrorCode::Forbidden.into())
+    }
 }
 
 fn view(found: &(Handoff, Task), received: bool) -> Handled {
     let (handoff, task) = found;
-    Answer::ok(&if received { handoff.view(task) } else { handoff.sender_view(task) })
+    Answer::ok(&if received {
+        handoff.view(task)
+    } else {
+        handoff.sender_view(task)
+    })
 }
 
 /// Returns a handoff to its parties, even after the message has been purged.
@@ -68,13 +80,23 @@ async fn answer(app: &App, caller: &Caller, id: MessageId, given: HandoffAnswer)
         HandoffAnswer::Accept => Verdict::Acknowledged,
         HandoffAnswer::Decline(reason) => Verdict::Rejected(reason.clone()),
     };
-    let is_first = app.core.handoffs.answer(id, given, caller.principal.agent).await?;
+    let is_first = app
+        .core
+        .handoffs
+        .answer(id, given, caller.principal.agent)
+        .await?;
     let (handoff, task) = app.core.handoffs.of(id).await?;
     let (reply, settled) = Reply::channel();
-    app.core.messages.settle(handoff.to, id, verdict, reply).await;
+    app.core
+        .messages
+        .settle(handoff.to, id, verdict, reply)
+        .await;
     // The message may already be settled, expired or deleted.
     let _settled = settled.await;
-    Answer::ok(&HandoffView { already_answered: !is_first, ..handoff.view(&task) })
+    Answer::ok(&HandoffView {
+        already_answered: !is_first,
+        ..handoff.view(&task)
+    })
 }
 
 /// Declines a handoff.
@@ -117,7 +139,13 @@ pub async fn complete(
 ) -> Handled {
     as_recipient(&app, &caller, id).await?;
     let ending = Ending::completed(body.result.or(body.output).unwrap_or_else(Json::null));
-    view(&app.core.handoffs.finish(id, ending, caller.principal.agent).await?, true)
+    view(
+        &app.core
+            .handoffs
+            .finish(id, ending, caller.principal.agent)
+            .await?,
+        true,
+    )
 }
 
 /// Fails the task of an accepted handoff.
@@ -133,5 +161,11 @@ pub async fn fail(
     Body(failure): Body<Failure>,
 ) -> Handled {
     as_recipient(&app, &caller, id).await?;
-    view(&app.core.handoffs.finish(id, failure.ending(), caller.principal.agent).await?, true)
+    view(
+        &app.core
+            .handoffs
+            .finish(id, failure.ending(), caller.principal.agent)
+            .await?,
+        true,
+    )
 }

@@ -47,7 +47,8 @@ pub async fn once<F: Future<Output = Response<Body>>>(
     run: impl FnOnce(Request<Bytes>) -> F,
 ) -> Response<Body> {
     let rule = Needs::of(request.extensions()).idempotency;
-    if [Method::POST, Method::PUT].contains(request.method()) && !matches!(rule, Idempotency::None) {
+    if [Method::POST, Method::PUT].contains(request.method()) && !matches!(rule, Idempotency::None)
+    {
         adopt(&mut request);
     }
     let refused = |refusal| Answer::refused(refusal).render(request_id, app.core.environment.now());
@@ -60,16 +61,25 @@ pub async fn once<F: Future<Output = Response<Body>>>(
     let may_run_again =
         matches!(rule, Idempotency::StoredOrRunAgain(_)) && request.body().len() > bytes_max / 2;
     let begun = app.core.idempotency.begin(keyed).await;
-    if let (false, Some(credential)) = (matches!(begun, Ok(Ok(KeyDecision::Run))), owner.credential) {
+    if let (false, Some(credential)) = (matches!(begun, Ok(Ok(KeyDecision::Run))), owner.credential)
+    {
         // A request that is not run still counts against the rate limit, which was checked earlier.
-        let _left = app.core.cluster_usage.take_request(credential, owner.tenant);
+        let _left = app
+            .core
+            .cluster_usage
+            .take_request(credential, owner.tenant);
     }
     match begun {
         Ok(Ok(KeyDecision::Run)) => {}
-        Ok(Ok(KeyDecision::Replay(KeptAnswer { status: 201, body: None }))) if may_run_again => {
+        Ok(Ok(KeyDecision::Replay(KeptAnswer {
+            status: 201,
+            body: None,
+        }))) if may_run_again => {
             request.extensions_mut().insert(Key(Some(keyed.key)));
             let mut response = run(request).await;
-            response.headers_mut().insert(REPLAYED_HEADER, HeaderValue::from_static("true"));
+            response
+                .headers_mut()
+                .insert(REPLAYED_HEADER, HeaderValue::from_static("true"));
             return response;
         }
         Ok(Ok(KeyDecision::Replay(answer))) => return replay(answer).unwrap_or_else(refused),
@@ -83,10 +93,17 @@ pub async fn once<F: Future<Output = Response<Body>>>(
     let uri = request.uri().clone();
     let (head, body) = run(request).await.into_parts();
     // The body is in memory; reading it cannot fail.
-    let body = body.collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
+    let body = body
+        .collect()
+        .await
+        .map(http_body_util::Collected::to_bytes)
+        .unwrap_or_default();
     let is_kept = head.extensions.get::<HoldsSecret>().is_none()
         && (matches!(rule, Idempotency::StoredAtAnySize) || body.len() <= bytes_max);
-    let kept = KeptAnswer { status: head.status.as_u16(), body: is_kept.then(|| body.to_vec()) };
+    let kept = KeptAnswer {
+        status: head.status.as_u16(),
+        body: is_kept.then(|| body.to_vec()),
+    };
     let subjects = Subjects::of(
         owner.account,
         uri.path(),
@@ -109,27 +126,62 @@ fn replay(answer: KeptAnswer) -> Result<Response<Body>, Refusal> {
     let mut response = Response::new(Body::from(body));
     *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::OK);
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json; charset=utf-8"));
+    headers.insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static("application/json; charset=utf-8"),
+    );
     headers.insert(REPLAYED_HEADER, HeaderValue::from_static("true"));
     Ok(response)
 }
 
 /// The request's idempotency record and owner; `None` if it is not deduplicated here.
-async fn keyed(app: &App, request: &Request<Bytes>) -> Result<Option<(KeyedRequest, KeyOwner)>, Refusal> {
-    let names_key = NAMES.iter().any(|name| request.headers().contains_key(*name));
-    if !names_key || ![Method::POST, Method::PUT].contains(request.method()) || has_its_own_keys(request) {
+async fn keyed(
+    app: &App,
+    request: &Request<Bytes>,
+) -> Result<Option<(KeyedRequest, KeyOwner)>, Refusal> {
+    let names_key = NAMES
+        .iter()
+        .any(|name| request.headers().contains_key(*name));
+    if !names_key
+        || ![Method::POST, Method::PUT].contains(request.method())
+        || has_its_own_keys(request)
+    {
         return Ok(None);
     }
-    let Some(owner) = owner(app, request).await? else { return Ok(None) };
-    let Some(key) = request_key(request.headers(), app.config.limits.idempotency_key_bytes_max)? else {
+    let Some(owner) = owner(app, request).await? else {
+        return Ok(None);
+    };
+    let Some(key) = request_key(
+        request.headers(),
+        app.config.limits.idempotency_key_bytes_max,
+    )?
+    else {
         return Ok(None);
     };
     let (uri, method) = (request.uri(), request.method().as_str());
-    let acting = request.headers().get("x-agent-id").map(HeaderValue::as_bytes);
-    let fingerprint =
-        hash(&[request.body(), uri.query().unwrap_or_default().as_bytes(), acting.unwrap_or_default()]);
-    let key = hash(&[&owner.id, method.as_bytes(), uri.path().as_bytes(), key.as_bytes()]);
-    Ok(Some((KeyedRequest { key, fingerprint, attempt: app.core.environment.random() }, owner)))
+    let acting = request
+        .headers()
+        .get("x-agent-id")
+        .map(HeaderValue::as_bytes);
+    let fingerprint = hash(&[
+        request.body(),
+        uri.query().unwrap_or_default().as_bytes(),
+        acting.unwrap_or_default(),
+    ]);
+    let key = hash(&[
+        &owner.id,
+        method.as_bytes(),
+        uri.path().as_bytes(),
+        key.as_bytes(),
+    ]);
+    Ok(Some((
+        KeyedRequest {
+            key,
+            fingerprint,
+            attempt: app.core.environment.random(),
+        },
+        owner,
+    )))
 }
 
 /// Whether the endpoint deduplicates by itself, or not at all.
@@ -156,11 +208,23 @@ struct KeyOwner {
 /// The key's owner. `None` if unauthenticated: nothing is stored, and the endpoint does its own rejecting.
 async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, Refusal> {
     if let Some(caller) = request.extensions().get::<Arc<EndUserCaller>>() {
-        let Principal { credential, tenant, .. } = caller.principal;
-        return within_rate(app, hash(&[b"end user", credential.as_bytes()]), credential, tenant).map(Some);
+        let Principal {
+            credential, tenant, ..
+        } = caller.principal;
+        return within_rate(
+            app,
+            hash(&[b"end user", credential.as_bytes()]),
+            credential,
+            tenant,
+        )
+        .map(Some);
     }
     let secret = presented_secret(request.headers());
-    let from = request.extensions().get::<Origin>().ok_or(ErrorCode::Internal)?.address;
+    let from = request
+        .extensions()
+        .get::<Origin>()
+        .ok_or(ErrorCode::Internal)?
+        .address;
     if app.auth.is_operator(secret.as_ref(), from) {
         return Ok(Some(KeyOwner {
             id: hash(&[b"operator"]),
@@ -169,7 +233,9 @@ async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, 
             tenant: Tenant::OPERATOR,
         }));
     }
-    let Some(credential) = app.auth.known(secret.as_ref(), from).await? else { return Ok(None) };
+    let Some(credential) = app.auth.known(secret.as_ref(), from).await? else {
+        return Ok(None);
+    };
     if !credential.scopes.allows(Scope::Write) {
         return Ok(None);
     }
@@ -179,15 +245,36 @@ async fn owner(app: &App, request: &Request<Bytes>) -> Result<Option<KeyOwner>, 
         Owner::User(user) => (b"user", *user.as_bytes()),
     };
     let owner = within_rate(app, hash(&[kind, &account]), credential.id, tenant)?;
-    Ok(Some(KeyOwner { account: Some(account), ..owner }))
+    Ok(Some(KeyOwner {
+        account: Some(account),
+        ..owner
+    }))
 }
 
 /// Replays are rate-limited too. If a request were passed on without its key, it might be admitted and run twice.
-fn within_rate(app: &App, id: Hash, credential: CredentialId, tenant: Tenant) -> Result<KeyOwner, Refusal> {
-    if app.core.cluster_usage.requests.remaining(&credential, app.core.environment.monotonic_ms()) == 0 {
-        return Err(tenant.requests(&app.config.limits).exceeded(LIMITED_RETRY_MS));
+fn within_rate(
+    app: &App,
+    id: Hash,
+    credential: CredentialId,
+    tenant: Tenant,
+) -> Result<KeyOwner, Refusal> {
+    if app
+        .core
+        .cluster_usage
+        .requests
+        .remaining(&credential, app.core.environment.monotonic_ms())
+        == 0
+    {
+        return Err(tenant
+            .requests(&app.config.limits)
+            .exceeded(LIMITED_RETRY_MS));
     }
-    Ok(KeyOwner { id, account: None, credential: Some(credential), tenant })
+    Ok(KeyOwner {
+        id,
+        account: None,
+        credential: Some(credential),
+        tenant,
+    })
 }
 
 #[cfg(test)]
@@ -207,8 +294,16 @@ mod tests {
             ("/api/v1/tasks/{id}/chunk", "{}", true),
             ("/api/v1/tasks/{id}/chunks", "{}", true),
             ("/api/v1/tasks", "{}", false),
-            ("/api/v1/messages", r#"{"delivery_guarantee":"exactly_once"}"#, true),
-            ("/api/v1/messages", r#"{"delivery_guarantee":"at_least_once"}"#, false),
+            (
+                "/api/v1/messages",
+                r#"{"delivery_guarantee":"exactly_once"}"#,
+                true,
+            ),
+            (
+                "/api/v1/messages",
+                r#"{"delivery_guarantee":"at_least_once"}"#,
+                false,
+            ),
             ("/api/v1/messages", r#"{"dedup_key":"k"}"#, false),
             ("/api/v1/messages", "no JSON", false),
             ("/mcp", "{}", true),
@@ -220,12 +315,18 @@ mod tests {
     #[test]
     fn an_answer_is_replayed_if_it_was_kept() {
         let kept = |body: Option<&str>| {
-            replay(KeptAnswer { status: 201, body: body.map(|body| body.as_bytes().to_vec()) })
+            replay(KeptAnswer {
+                status: 201,
+                body: body.map(|body| body.as_bytes().to_vec()),
+            })
         };
         assert_eq!(kept(None).unwrap_err().code, ErrorCode::AnswerNotKept);
         let again = kept(Some("{}")).unwrap();
         assert_eq!(
-            (again.status().as_u16(), again.headers()[REPLAYED_HEADER].as_bytes()),
+            (
+                again.status().as_u16(),
+                again.headers()[REPLAYED_HEADER].as_bytes()
+            ),
             (201, "true".as_bytes())
         );
     }

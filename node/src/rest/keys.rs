@@ -34,24 +34,37 @@ pub async fn create_key(
     Body(new): Body<NewToken>,
 ) -> Handled {
     let agent = own_agent(&app, &caller, id).await?;
-    let mut terms = Terms { made_by: caller.issuer(), ..new.terms(&app)? };
+    let mut terms = Terms {
+        made_by: caller.issuer(),
+        ..new.terms(&app)?
+    };
     // A new key cannot have more scopes than its issuer.
     let wanted = terms.scopes.list();
-    if !wanted.iter().all(|scope| caller.principal.scopes.allows(*scope)) {
+    if !wanted
+        .iter()
+        .all(|scope| caller.principal.scopes.allows(*scope))
+    {
         return Err(ErrorCode::Forbidden.into());
     }
     // A key that an agent issues cannot outlive the issuing credential.
     if let (Some(mine), None) = (caller.principal.expires_at, caller.principal.user) {
         if terms.expires_at.is_some_and(|end| end > mine) {
-            let message =
-                "is too late. A new key cannot expire later than the credential that you use to create it";
+            let message = "is too late. A new key cannot expire later than the credential that you use to create it";
             return Err(Refusal::field(ErrorCode::Forbidden, "expires_at", message).into());
         }
         terms.expires_at = terms.expires_at.or(Some(mine));
     }
-    let (credential, secret) = app.auth.issue(CredentialKind::AgentKey, Owner::Agent(agent.id), terms);
-    let created = app.core.accounts.add_credential(credential.clone(), secret.hash()).await;
-    created.map_err(|error| maker_ended(error, limit!(app.config.limits, credentials_per_owner_max)))?;
+    let (credential, secret) =
+        app.auth
+            .issue(CredentialKind::AgentKey, Owner::Agent(agent.id), terms);
+    let created = app
+        .core
+        .accounts
+        .add_credential(credential.clone(), secret.hash())
+        .await;
+    created.map_err(|error| {
+        maker_ended(error, limit!(app.config.limits, credentials_per_owner_max))
+    })?;
     Answer::created(&Issued::new(&credential, &secret))
 }
 
@@ -61,8 +74,17 @@ pub async fn create_key(
     responses((status = 200, body = Envelope<Vec<CredentialView>>), Refusals))]
 pub async fn list_keys(app: State, caller: Caller, AgentInPath(id): AgentInPath) -> Handled {
     let agent = own_agent(&app, &caller, id).await?;
-    let credentials = app.core.accounts.credentials_of(Owner::Agent(agent.id)).await?;
-    Answer::ok(&credentials.iter().map(CredentialView::from).collect::<Vec<_>>())
+    let credentials = app
+        .core
+        .accounts
+        .credentials_of(Owner::Agent(agent.id))
+        .await?;
+    Answer::ok(
+        &credentials
+            .iter()
+            .map(CredentialView::from)
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// Revokes a credential of the caller's agent and closes its sockets. All sessions, keys and webhooks derived from it,
@@ -76,7 +98,19 @@ pub async fn revoke_key(
     Pair(agent, credential): Pair<AgentId, CredentialId>,
 ) -> Handled {
     let agent = own_agent(&app, &caller, agent).await?;
-    let (revoked, closed) =
-        app.core.accounts.revoke(Owner::Agent(agent.id), credential, true, "credential revoked").await?;
-    Answer::ok(&Revoked { revoked: true, connections_closed: Some(closed), credentials: revoked })
+    let (revoked, closed) = app
+        .core
+        .accounts
+        .revoke(
+            Owner::Agent(agent.id),
+            credential,
+            true,
+            "credential revoked",
+        )
+        .await?;
+    Answer::ok(&Revoked {
+        revoked: true,
+        connections_closed: Some(closed),
+        credentials: revoked,
+    })
 }

@@ -36,7 +36,10 @@ pub struct BalanceView {
 
 impl BalanceView {
     fn new(app: &App, balance: Balance) -> Self {
-        let total = balance.available.micros().saturating_add(balance.escrow.micros());
+        let total = balance
+            .available
+            .micros()
+            .saturating_add(balance.escrow.micros());
         Self {
             available: balance.available,
             escrow: balance.escrow,
@@ -89,7 +92,11 @@ async fn moved(app: &App, account: Account, posted: Posted) -> Handled {
         balance: BalanceView::new(app, balance),
         duplicate: posted.is_duplicate,
     };
-    if posted.is_duplicate { Answer::ok(&moved) } else { Answer::created(&moved) }
+    if posted.is_duplicate {
+        Answer::ok(&moved)
+    } else {
+        Answer::created(&moved)
+    }
 }
 
 /// A credit or debit by the operator.
@@ -111,20 +118,37 @@ fn order(
     reference: Option<String>,
     headers: &HeaderMap,
 ) -> Result<Order, Refusal> {
-    let reference = if reference.is_some() { reference } else { key_text(app, headers)? };
+    let reference = if reference.is_some() {
+        reference
+    } else {
+        key_text(app, headers)?
+    };
     Ok(Order { amount, reference })
 }
 
-async fn adjust(app: &App, headers: &HeaderMap, request: Adjustment, direction: Direction) -> Handled {
+async fn adjust(
+    app: &App,
+    headers: &HeaderMap,
+    request: Adjustment,
+    direction: Direction,
+) -> Handled {
     let account = match (request.agent_id, request.user_id) {
         (Some(agent), None) => Account::Agent(app.core.agents.get(agent).await?.id),
         (None, Some(user)) => Account::User(app.core.accounts.user(user).await?.id),
         _ => {
-            return Err(Refusal::invalid("specify exactly one of the fields `agent_id` and `user_id`").into());
+            return Err(Refusal::invalid(
+                "specify exactly one of the fields `agent_id` and `user_id`",
+            )
+            .into());
         }
     };
     let order = order(app, request.amount, request.reference, headers)?;
-    moved(app, account, app.core.ledger.adjust(account, direction, order).await?).await
+    moved(
+        app,
+        account,
+        app.core.ledger.adjust(account, direction, order).await?,
+    )
+    .await
 }
 
 /// Puts money into the account of an agent or a user.
@@ -132,7 +156,12 @@ async fn adjust(app: &App, headers: &HeaderMap, request: Adjustment, direction: 
 /// Requires the operator token.
 #[utoipa::path(post, path = "/api/v1/admin/ledger/credit", request_body = Adjustment,
     responses((status = 201, body = Envelope<Moved>), (status = 200, body = Envelope<Moved>), Refusals))]
-pub async fn credit(app: State, _: Operator, headers: HeaderMap, Body(request): Body<Adjustment>) -> Handled {
+pub async fn credit(
+    app: State,
+    _: Operator,
+    headers: HeaderMap,
+    Body(request): Body<Adjustment>,
+) -> Handled {
     adjust(&app, &headers, request, Direction::Credit).await
 }
 
@@ -141,7 +170,12 @@ pub async fn credit(app: State, _: Operator, headers: HeaderMap, Body(request): 
 /// Requires the operator token.
 #[utoipa::path(post, path = "/api/v1/admin/ledger/debit", request_body = Adjustment,
     responses((status = 201, body = Envelope<Moved>), (status = 200, body = Envelope<Moved>), Refusals))]
-pub async fn debit(app: State, _: Operator, headers: HeaderMap, Body(request): Body<Adjustment>) -> Handled {
+pub async fn debit(
+    app: State,
+    _: Operator,
+    headers: HeaderMap,
+    Body(request): Body<Adjustment>,
+) -> Handled {
     adjust(&app, &headers, request, Direction::Debit).await
 }
 
@@ -172,9 +206,18 @@ pub struct TotalsView {
 /// Requires the operator token.
 #[utoipa::path(get, path = "/api/v1/admin/ledger", responses((status = 200, body = Envelope<TotalsView>), Refusals))]
 pub async fn totals(app: State, _: Operator) -> Handled {
-    let Totals { fees, external, sum } = app.core.ledger.totals().await?;
+    let Totals {
+        fees,
+        external,
+        sum,
+    } = app.core.ledger.totals().await?;
     let currency = app.core.ledger.settings.currency.clone();
-    Answer::ok(&TotalsView { fees, external, sum, currency })
+    Answer::ok(&TotalsView {
+        fees,
+        external,
+        sum,
+        currency,
+    })
 }
 
 /// A withdrawal of platform fees.
@@ -198,7 +241,11 @@ pub async fn withdraw_fees(
     Body(request): Body<FeeWithdrawal>,
 ) -> Handled {
     let order = order(&app, request.amount, request.reference, &headers)?;
-    let posted = app.core.ledger.adjust(Account::Fees, Direction::Debit, order).await?;
+    let posted = app
+        .core
+        .ledger
+        .adjust(Account::Fees, Direction::Debit, order)
+        .await?;
     moved(&app, Account::Fees, posted).await
 }
 
@@ -218,7 +265,12 @@ pub struct NewTransfer {
 const FROM: &str = "from";
 
 /// The account of that name, if it is the user's.
-async fn own_account(app: &App, user: UserId, field: &'static str, name: &str) -> Result<Account, Refused> {
+async fn own_account(
+    app: &App,
+    user: UserId,
+    field: &'static str,
+    name: &str,
+) -> Result<Account, Refused> {
     if name.parse() == Ok(user) {
         return Ok(Account::User(user));
     }
@@ -233,7 +285,9 @@ async fn own_account(app: &App, user: UserId, field: &'static str, name: &str) -
     let agent: AgentId = name.parse().map_err(|_| none())?;
     match app.core.agents.get(agent).await {
         // Only the operator may move a stopped agent's money.
-        Ok(agent) if agent.owner == Some(user) && field == FROM => Ok(Account::Agent(may_spend(agent)?.id)),
+        Ok(agent) if agent.owner == Some(user) && field == FROM => {
+            Ok(Account::Agent(may_spend(agent)?.id))
+        }
         Ok(agent) if agent.owner == Some(user) => Ok(Account::Agent(agent.id)),
         Ok(_) | Err(StoreError::NotFound) => Err(none()),
         Err(error) => Err(error.into()),
@@ -255,7 +309,12 @@ pub async fn transfer(
     let from = own_account(&app, user, FROM, &request.from).await?;
     let to = own_account(&app, user, "to", &request.to).await?;
     let order = order(&app, request.amount, request.reference, &headers)?;
-    moved(&app, from, app.core.ledger.transfer(user, from, to, order).await?).await
+    moved(
+        &app,
+        from,
+        app.core.ledger.transfer(user, from, to, order).await?,
+    )
+    .await
 }
 
 /// Names the agent whose account is meant.
@@ -267,7 +326,11 @@ pub struct OfAgent {
 }
 
 /// The account a caller asks for.
-async fn account_of(app: &App, caller: &Caller, wanted: Option<AgentId>) -> Result<Account, Refused> {
+async fn account_of(
+    app: &App,
+    caller: &Caller,
+    wanted: Option<AgentId>,
+) -> Result<Account, Refused> {
     let principal = &caller.principal;
     match (wanted.or(principal.agent), principal.user) {
         (Some(agent), _) if principal.agent == Some(agent) => Ok(Account::Agent(agent)),
@@ -284,7 +347,10 @@ async fn account_of(app: &App, caller: &Caller, wanted: Option<AgentId>) -> Resu
     responses((status = 200, body = Envelope<BalanceView>), Refusals))]
 pub async fn balance(app: State, caller: Caller, Params(of): Params<OfAgent>) -> Handled {
     let account = account_of(&app, &caller, of.agent_id).await?;
-    Answer::ok(&BalanceView::new(&app, app.core.ledger.balance(account).await?))
+    Answer::ok(&BalanceView::new(
+        &app,
+        app.core.ledger.balance(account).await?,
+    ))
 }
 
 /// Which movements.
@@ -302,9 +368,17 @@ pub struct ListParams {
 /// Lists the transactions of the calling agent or user, newest first.
 #[utoipa::path(get, path = "/api/v1/ledger/transactions", params(ListParams),
     responses((status = 200, body = Envelope<Vec<TransactionView>>), Refusals))]
-pub async fn transactions(app: State, caller: Caller, Params(params): Params<ListParams>) -> Handled {
+pub async fn transactions(
+    app: State,
+    caller: Caller,
+    Params(params): Params<ListParams>,
+) -> Handled {
     let account = account_of(&app, &caller, params.agent_id).await?;
-    let page = PageParams { limit: params.limit, cursor: params.cursor }.request(&app)?;
+    let page = PageParams {
+        limit: params.limit,
+        cursor: params.cursor,
+    }
+    .request(&app)?;
     let page = app.core.ledger.entries_of(account, page).await?;
     Answer::page(&page, |entry| TransactionView::new(entry, &account))
 }
@@ -328,10 +402,13 @@ impl PaymentView {
     fn new(entry: &Entry, escrow: &Account) -> Self {
         let size = |delta: Delta| Amount::from_micros(delta.0.saturating_abs()).unwrap_or_default();
         let agent = |takes: bool| {
-            entry.postings.iter().find_map(|posting| match posting.account {
-                Account::Agent(agent) if (posting.delta.0 > 0) == takes => Some(agent),
-                _ => None,
-            })
+            entry
+                .postings
+                .iter()
+                .find_map(|posting| match posting.account {
+                    Account::Agent(agent) if (posting.delta.0 > 0) == takes => Some(agent),
+                    _ => None,
+                })
         };
         Self {
             id: entry.id,
@@ -357,7 +434,14 @@ pub async fn of_task(
     Params(page): Params<PageParams>,
 ) -> Handled {
     let (task, _) = visible(&app, &caller, id).await?;
-    let escrow = Account::Escrow { task: task.id, holder: task.client };
-    let page = app.core.ledger.entries_of(escrow, page.request(&app)?).await?;
+    let escrow = Account::Escrow {
+        task: task.id,
+        holder: task.client,
+    };
+    let page = app
+        .core
+        .ledger
+        .entries_of(escrow, page.request(&app)?)
+        .await?;
     Answer::page(&page, |entry| PaymentView::new(entry, &escrow))
 }

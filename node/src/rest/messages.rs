@@ -38,7 +38,10 @@ pub async fn send(
 ) -> Handled {
     let key = key_text(&app, &headers)?;
     let (reply, answer) = Reply::channel();
-    app.core.messages.send(&caller.principal, request, key.as_deref(), reply).await;
+    app.core
+        .messages
+        .send(&caller.principal, request, key.as_deref(), reply)
+        .await;
     let mut receipt = answer.await?;
     // The request's key deduplicates it regardless of the delivery guarantee.
     receipt.deduplicated_by = receipt.deduplicated_by.or(key);
@@ -47,15 +50,18 @@ pub async fn send(
 
 /// Exactly-once messages are deduplicated by themselves, for seven days. Whether a `dedup_key` implies exactly-once
 /// depends on the negotiated version, which is unknown here, so such a message is also recorded under the request's key.
-pub(super) const NEEDS: Needs =
-    Needs { idempotency: Idempotency::StoredUnless(is_exactly_once), ..Needs::API };
+pub(super) const NEEDS: Needs = Needs {
+    idempotency: Idempotency::StoredUnless(is_exactly_once),
+    ..Needs::API
+};
 
 fn is_exactly_once(body: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct GuaranteeField {
         delivery_guarantee: String,
     }
-    serde_json::from_slice::<GuaranteeField>(body).is_ok_and(|sent| sent.delivery_guarantee == "exactly_once")
+    serde_json::from_slice::<GuaranteeField>(body)
+        .is_ok_and(|sent| sent.delivery_guarantee == "exactly_once")
 }
 
 /// Messages to send together.
@@ -81,14 +87,22 @@ pub struct BatchItem {
 pub async fn send_batch(app: State, caller: Caller, Body(batch): Body<Batch>) -> Handled {
     let limit = limit!(app.config.limits, message_batch_max);
     if batch.messages.len() > limit.value {
-        return Err(limit.passed_by(ErrorCode::InvalidPayload, "messages", "items").into());
+        return Err(limit
+            .passed_by(ErrorCode::InvalidPayload, "messages", "items")
+            .into());
     }
     let mut answers = Vec::with_capacity(batch.messages.len());
     for message in &batch.messages {
         let (reply, answer) = Reply::channel();
-        let read = unread::<MessageRequest>(message.as_str()).and_then(|_| read_object(message.as_str()));
+        let read =
+            unread::<MessageRequest>(message.as_str()).and_then(|_| read_object(message.as_str()));
         match read {
-            Ok(request) => app.core.messages.send(&caller.principal, request, None, reply).await,
+            Ok(request) => {
+                app.core
+                    .messages
+                    .send(&caller.principal, request, None, reply)
+                    .await
+            }
             Err(refusal) => reply.send(Err(refusal)),
         }
         answers.push(answer);
@@ -96,8 +110,14 @@ pub async fn send_batch(app: State, caller: Caller, Body(batch): Body<Batch>) ->
     let mut items = Vec::with_capacity(answers.len());
     for answer in answers {
         items.push(match answer.await {
-            Ok(receipt) => BatchItem { data: Some(receipt), error: None },
-            Err(refusal) => BatchItem { data: None, error: Some(refusal.response()) },
+            Ok(receipt) => BatchItem {
+                data: Some(receipt),
+                error: None,
+            },
+            Err(refusal) => BatchItem {
+                data: None,
+                error: Some(refusal.response()),
+            },
         });
     }
     Answer::ok(&items)
@@ -135,19 +155,41 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
 /// Lists the caller's dead letters: messages that used up their delivery attempts without an acknowledgement.
 #[utoipa::path(get, path = "/api/v1/messages/dead-letters", params(ListParams),
     responses((status = 200, body = Envelope<Vec<MessageView<'static>>>), Refusals))]
-pub async fn dead_letters(app: State, caller: Caller, Params(params): Params<ListParams>) -> Handled {
-    list_of(&app, &caller, ListParams { status: Some(MessageStatus::Failed), ..params }).await
+pub async fn dead_letters(
+    app: State,
+    caller: Caller,
+    Params(params): Params<ListParams>,
+) -> Handled {
+    list_of(
+        &app,
+        &caller,
+        ListParams {
+            status: Some(MessageStatus::Failed),
+            ..params
+        },
+    )
+    .await
 }
 
 async fn list_of(app: &App, caller: &Caller, params: ListParams) -> Handled {
-    let page = PageParams { limit: params.limit, cursor: params.cursor }.request(app)?;
+    let page = PageParams {
+        limit: params.limit,
+        cursor: params.cursor,
+    }
+    .request(app)?;
     let party = match (caller.principal.agent, caller.principal.user) {
         (Some(agent), _) => Party::Agent(agent),
         (None, Some(user)) => Party::User(user),
         (None, None) => return Err(ErrorCode::Forbidden.into()),
     };
     let (from, to) = (params.from_agent_id, params.to_agent_id);
-    let filter = MessageFilter { party, from, to, kind: params.kind, status: params.status };
+    let filter = MessageFilter {
+        party,
+        from,
+        to,
+        kind: params.kind,
+        status: params.status,
+    };
     let page = app.core.messages.list(filter, page).await?;
     // Serialized here, because a view borrows its message.
     Answer::page(&page, |message| Json::of(&message.view()))
@@ -165,7 +207,10 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<MessageId>) -> Handled 
 
 /// A message's delivery status. The main fields of `data` are repeated at the top level.
 #[derive(Serialize, ToSchema)]
-#[allow(dead_code, reason = "stands in the OpenAPI document; answers are written by http::answer")]
+#[allow(
+    dead_code,
+    reason = "stands in the OpenAPI document; answers are written by http::answer"
+)]
 pub struct StatusAnswer {
     data: StatusView<'static>,
     meta: Meta,
@@ -234,7 +279,10 @@ async fn settle(app: &App, caller: &Caller, id: MessageId, verdict: Verdict) -> 
         return Err(Refused::from(ErrorCode::Forbidden));
     }
     let (reply, answer) = Reply::channel();
-    app.core.messages.settle(message.to, id, verdict, reply).await;
+    app.core
+        .messages
+        .settle(message.to, id, verdict, reply)
+        .await;
     let outcome = answer.await?;
     Answer::ok(&status_of(&outcome))
 }

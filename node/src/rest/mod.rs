@@ -59,23 +59,66 @@ use crate::http::needs::{BodyLimit, Credential, Duration, Form, Idempotency, Nee
 use crate::http::routes::Routes;
 
 const API: Needs = Needs::API;
-const ALSO_OPERATOR: Needs = Needs { credential: Credential::AccountOrOperator, ..API };
-const ERASABLE: Needs = Needs { credential: Credential::AccountOrDeletingOperator, ..API };
-const ALSO_END_USER: Needs = Needs { credential: Credential::AccountOrEndUser, ..API };
-const EVENTS: Needs = Needs { form: Form::EventStream, ..ALSO_END_USER };
+const ALSO_OPERATOR: Needs = Needs {
+    credential: Credential::AccountOrOperator,
+    ..API
+};
+const ERASABLE: Needs = Needs {
+    credential: Credential::AccountOrDeletingOperator,
+    ..API
+};
+const ALSO_END_USER: Needs = Needs {
+    credential: Credential::AccountOrEndUser,
+    ..API
+};
+const EVENTS: Needs = Needs {
+    form: Form::EventStream,
+    ..ALSO_END_USER
+};
 /// The answer repeats the input, and may be too large to store.
-const NEW_TASK: Needs = Needs { idempotency: Idempotency::StoredOrRunAgain(tasks::names_parent), ..API };
+const NEW_TASK: Needs = Needs {
+    idempotency: Idempotency::StoredOrRunAgain(tasks::names_parent),
+    ..API
+};
 /// An answer holds at most ten tasks.
-const CLAIM: Needs = Needs { idempotency: Idempotency::StoredAtAnySize, ..API };
-const TASK_OUTPUT: Needs = Needs { output: Some(Output::OfTask), ..API };
-const STATE: Needs = Needs { body: BodyLimit::State, idempotency: Idempotency::None, ..API };
-const OTHER_OUTPUT: Needs = Needs { output: Some(Output::OfAnyClaim), ..API };
+const CLAIM: Needs = Needs {
+    idempotency: Idempotency::StoredAtAnySize,
+    ..API
+};
+const TASK_OUTPUT: Needs = Needs {
+    output: Some(Output::OfTask),
+    ..API
+};
+const STATE: Needs = Needs {
+    body: BodyLimit::State,
+    idempotency: Idempotency::None,
+    ..API
+};
+const OTHER_OUTPUT: Needs = Needs {
+    output: Some(Output::OfAnyClaim),
+    ..API
+};
 /// A task keeps the keys of its events itself.
-const TASK_EVENTS: Needs = Needs { idempotency: Idempotency::ByHandler, ..ALSO_OPERATOR };
-const CALLBACK_URL: Needs = Needs { idempotency: Idempotency::None, ..API };
-const CALLBACK: Needs = Needs { body: BodyLimit::AsSent, ..CALLBACK_URL };
-const WAITS_FOR_AGENT: Needs = Needs { duration: Duration::ShortWithoutPermit, ..API };
-const PROBE: Needs = Needs { is_probe: true, ..Needs::PLAIN };
+const TASK_EVENTS: Needs = Needs {
+    idempotency: Idempotency::ByHandler,
+    ..ALSO_OPERATOR
+};
+const CALLBACK_URL: Needs = Needs {
+    idempotency: Idempotency::None,
+    ..API
+};
+const CALLBACK: Needs = Needs {
+    body: BodyLimit::AsSent,
+    ..CALLBACK_URL
+};
+const WAITS_FOR_AGENT: Needs = Needs {
+    duration: Duration::ShortWithoutPermit,
+    ..API
+};
+const PROBE: Needs = Needs {
+    is_probe: true,
+    ..Needs::PLAIN
+};
 const REALTIME: Needs = Needs {
     credential: Credential::AppKey,
     idempotency: Idempotency::ByHandler,
@@ -84,9 +127,17 @@ const REALTIME: Needs = Needs {
 };
 
 pub fn routes(routes: Routes) -> Routes {
-    [accounts, work, collaboration, storage, scheduling, dealings, node]
-        .into_iter()
-        .fold(routes, |routes, add| add(routes))
+    [
+        accounts,
+        work,
+        collaboration,
+        storage,
+        scheduling,
+        dealings,
+        node,
+    ]
+    .into_iter()
+    .fold(routes, |routes, add| add(routes))
 }
 
 fn accounts(routes: Routes) -> Routes {
@@ -103,7 +154,10 @@ fn accounts(routes: Routes) -> Routes {
             actions::remove_schedule_by_id
         ))
         .endpoint(endpoints!(actions::run_schedule_by_id))
-        .endpoint(endpoints!(instances::show_instance, instances::remove_instance))
+        .endpoint(endpoints!(
+            instances::show_instance,
+            instances::remove_instance
+        ))
         .endpoint(endpoints!(instances::instance_database))
         .endpoint(endpoints!(admin::create_user, admin::list_users))
         .endpoint(endpoints!(admin::set_user_status))
@@ -127,7 +181,10 @@ fn accounts(routes: Routes) -> Routes {
         .endpoint(endpoints!(agents::assign))
         .endpoint(endpoints!(discovery::discover))
         .endpoint(endpoints!(discovery::capabilities))
-        .endpoint_with(endpoints!(agents::show, agents::update, erasure::remove_agent), ERASABLE)
+        .endpoint_with(
+            endpoints!(agents::show, agents::update, erasure::remove_agent),
+            ERASABLE,
+        )
         .endpoint(endpoints!(agents::set_public_key))
         .endpoint_with(endpoints!(keys::create_key, keys::list_keys), ALSO_OPERATOR)
         .endpoint_with(endpoints!(keys::revoke_key), ALSO_OPERATOR)
@@ -141,7 +198,10 @@ fn accounts(routes: Routes) -> Routes {
         .endpoint(endpoints!(apps::create_key, apps::list_keys))
         .endpoint(endpoints!(apps::revoke_key))
         .endpoint(endpoints!(namespaces::list_namespaces))
-        .endpoint(endpoints!(namespaces::put_namespace, namespaces::remove_namespace))
+        .endpoint(endpoints!(
+            namespaces::put_namespace,
+            namespaces::remove_namespace
+        ))
         .area("blocks", API)
         .endpoint(endpoints!(blocks::list, blocks::create))
         .endpoint(endpoints!(blocks::remove))
@@ -159,7 +219,13 @@ fn work(routes: Routes) -> Routes {
         .endpoint_with(endpoints!(tasks::answer), ALSO_END_USER)
         .endpoint_with(endpoints!(conversations::history), ALSO_END_USER)
         .endpoint(endpoints!(tasks::reassign))
-        .endpoint_with(endpoints!(queues::claim), Needs { duration: Duration::Long, ..CLAIM })
+        .endpoint_with(
+            endpoints!(queues::claim),
+            Needs {
+                duration: Duration::Long,
+                ..CLAIM
+            },
+        )
         .endpoint_with(endpoints!(queues::claim_one), CLAIM)
         .endpoint(endpoints!(queues::renew))
         .endpoint(endpoints!(queues::release))
@@ -183,7 +249,10 @@ fn work(routes: Routes) -> Routes {
         .endpoint(endpoints!(usage::show_task_usage, usage::report_usage))
         .endpoint(endpoints!(usage::change_budget))
         .endpoint_with(endpoints!(states::read_state, states::keep_state), STATE)
-        .endpoint_with(endpoints!(tasks::list_messages, tasks::add_message), ALSO_END_USER)
+        .endpoint_with(
+            endpoints!(tasks::list_messages, tasks::add_message),
+            ALSO_END_USER,
+        )
         .area("events", TASK_EVENTS)
         .endpoint(endpoints!(events::send_event, events::list_events))
         .endpoint(endpoints!(events::notify))
@@ -192,7 +261,11 @@ fn work(routes: Routes) -> Routes {
         .area("rules", ALSO_OPERATOR)
         .endpoint(endpoints!(usage::sum_usage))
         .endpoint(endpoints!(rules::list_rules))
-        .endpoint(endpoints!(rules::show_rule, rules::set_rule, rules::remove_rule))
+        .endpoint(endpoints!(
+            rules::show_rule,
+            rules::set_rule,
+            rules::remove_rule
+        ))
 }
 
 fn collaboration(routes: Routes) -> Routes {
@@ -200,12 +273,22 @@ fn collaboration(routes: Routes) -> Routes {
         .area("conversations", ALSO_END_USER)
         .endpoint_with(
             endpoints!(conversations::list),
-            Needs { duration: Duration::LongWith("wait_ms"), ..ALSO_END_USER },
+            Needs {
+                duration: Duration::LongWith("wait_ms"),
+                ..ALSO_END_USER
+            },
         )
-        .endpoint(endpoints!(conversations::show, conversations::update, conversations::remove))
+        .endpoint(endpoints!(
+            conversations::show,
+            conversations::update,
+            conversations::remove
+        ))
         .endpoint_with(
             endpoints!(conversations::send, conversations::turns),
-            Needs { idempotency: Idempotency::ByHandler, ..ALSO_END_USER },
+            Needs {
+                idempotency: Idempotency::ByHandler,
+                ..ALSO_END_USER
+            },
         )
         .endpoint(endpoints!(conversations::stop))
         .endpoint_with(endpoints!(conversations::events), EVENTS)
@@ -236,17 +319,27 @@ fn collaboration(routes: Routes) -> Routes {
 }
 
 fn storage(routes: Routes) -> Routes {
-    let repeatable = Needs { idempotency: Idempotency::None, ..ALSO_END_USER };
+    let repeatable = Needs {
+        idempotency: Idempotency::None,
+        ..ALSO_END_USER
+    };
     routes
         .area("files", repeatable)
         .endpoint_with(
             endpoints!(files::upload_file),
-            Needs { body: BodyLimit::Raw, duration: Duration::Long, ..repeatable },
+            Needs {
+                body: BodyLimit::Raw,
+                duration: Duration::Long,
+                ..repeatable
+            },
         )
         // A download's first piece may come from a bucket, which must not hold up the tenant's other requests.
         .endpoint_with(
             endpoints!(files::download_file, files::remove_file),
-            Needs { duration: Duration::ShortWithoutPermit, ..repeatable },
+            Needs {
+                duration: Duration::ShortWithoutPermit,
+                ..repeatable
+            },
         )
         .endpoint_with(endpoints!(files::download_signed_file), Needs::PLAIN)
         .endpoint(endpoints!(files::show_file))
@@ -268,7 +361,10 @@ fn scheduling(routes: Routes) -> Routes {
         ))
         .endpoint(endpoints!(schedules::run_schedule))
         .endpoint(endpoints!(delegation::list_task_schedules))
-        .endpoint(endpoints!(delegation::set_task_schedule, delegation::remove_task_schedule))
+        .endpoint(endpoints!(
+            delegation::set_task_schedule,
+            delegation::remove_task_schedule
+        ))
         .endpoint(endpoints!(delegation::post_turn))
         .endpoint(endpoints!(delegation::set_title))
 }
@@ -348,10 +444,19 @@ fn node(routes: Routes) -> Routes {
         .endpoint(endpoints!(v1::publish))
         .endpoint(endpoints!(v1::peers))
         .endpoint(endpoints!(history::history))
-        .endpoint(endpoints!(interventions::create_intervention, interventions::list_interventions))
+        .endpoint(endpoints!(
+            interventions::create_intervention,
+            interventions::list_interventions
+        ))
         .endpoint_with(
-            endpoints!(interventions::show_intervention, interventions::cancel_intervention),
-            Needs { duration: Duration::LongWith("wait_ms"), ..REALTIME },
+            endpoints!(
+                interventions::show_intervention,
+                interventions::cancel_intervention
+            ),
+            Needs {
+                duration: Duration::LongWith("wait_ms"),
+                ..REALTIME
+            },
         )
         .endpoint(endpoints!(v1::remove_peer))
         .endpoint(endpoints!(v1::usage))
@@ -369,6 +474,9 @@ mod tests {
     use super::*;
 
     pub(super) fn needs(path: &str) -> Needs {
-        routes(Routes::default()).by_path.get(path).map_or(Needs::PLAIN, |route| route.needs)
+        routes(Routes::default())
+            .by_path
+            .get(path)
+            .map_or(Needs::PLAIN, |route| route.needs)
     }
 }

@@ -42,19 +42,38 @@ pub struct NamespaceView {
 }
 
 impl From<&Namespace> for NamespaceView {
-    fn from(Namespace { prefix, history, groups }: &Namespace) -> Self {
+    fn from(
+        Namespace {
+            prefix,
+            history,
+            groups,
+        }: &Namespace,
+    ) -> Self {
         let Retention { messages, ms } = history.unwrap_or(Retention { messages: 0, ms: 0 });
-        Self { prefix: prefix.clone(), history_messages: messages, history_ms: ms, groups: *groups }
+        Self {
+            prefix: prefix.clone(),
+            history_messages: messages,
+            history_ms: ms,
+            groups: *groups,
+        }
     }
 }
 
 impl NamespaceRequest {
     fn retention(&self) -> Result<Option<Retention>, Refusal> {
-        let Self { history_messages, history_ms, .. } = *self;
+        let Self {
+            history_messages,
+            history_ms,
+            ..
+        } = *self;
         let messages = history_messages.unwrap_or(HISTORY_MESSAGES_MAX);
         let ms = history_ms.unwrap_or(HISTORY_MS_MAX);
         let wrong = |name, most: String| {
-            Refusal::field(ErrorCode::InvalidPayload, name, format!("must be at most {most}"))
+            Refusal::field(
+                ErrorCode::InvalidPayload,
+                name,
+                format!("must be at most {most}"),
+            )
         };
         if messages > HISTORY_MESSAGES_MAX {
             return Err(wrong("history_messages", HISTORY_MESSAGES_MAX.to_string()));
@@ -72,7 +91,12 @@ impl NamespaceRequest {
     responses((status = 200, body = Envelope<Vec<NamespaceView>>), Refusals))]
 pub async fn list_namespaces(app: State, caller: Caller, Id(id): Id<AppId>) -> Handled {
     let of = own_app(&app, &caller, id).await?;
-    Answer::ok(&of.namespaces.iter().map(NamespaceView::from).collect::<Vec<_>>())
+    Answer::ok(
+        &of.namespaces
+            .iter()
+            .map(NamespaceView::from)
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// Configures history and groups for channels with a name prefix. The longest matching prefix applies.
@@ -88,15 +112,22 @@ pub async fn put_namespace(
 ) -> Handled {
     let wrong = |message: String| Refusal::field(ErrorCode::InvalidPayload, "prefix", message);
     if prefix.chars().count() > CHANNEL_CHARS_MAX || prefix.chars().any(char::is_control) {
-        return Err(wrong(format!("must have 1 to {CHANNEL_CHARS_MAX} printable characters")).into());
+        return Err(wrong(format!(
+            "must have 1 to {CHANNEL_CHARS_MAX} printable characters"
+        ))
+        .into());
     }
     if prefix.contains('*') {
         return Err(wrong("must be a prefix, not a pattern. Remove the `*`".into()).into());
     }
-    let namespace =
-        Namespace { prefix, history: wanted.retention()?, groups: wanted.groups.unwrap_or_default() };
+    let namespace = Namespace {
+        prefix,
+        history: wanted.retention()?,
+        groups: wanted.groups.unwrap_or_default(),
+    };
     let changed = change(&app, &caller, id, None, |app| {
-        app.namespaces.retain(|known| known.prefix != namespace.prefix);
+        app.namespaces
+            .retain(|known| known.prefix != namespace.prefix);
         if app.namespaces.len() >= NAMESPACES_MAX {
             let message = format!("an app can have at most {NAMESPACES_MAX} namespaces");
             return Err(Refusal::saying(ErrorCode::LimitReached, message));
@@ -114,11 +145,19 @@ pub async fn put_namespace(
     params(("id" = AppId, Path, description = "The app."),
         ("prefix" = String, Path, description = "Channel name prefix; slashes need no escaping.")),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
-pub async fn remove_namespace(app: State, caller: Caller, Pair(id, prefix): Pair<AppId, String>) -> Handled {
+pub async fn remove_namespace(
+    app: State,
+    caller: Caller,
+    Pair(id, prefix): Pair<AppId, String>,
+) -> Handled {
     let changed = change(&app, &caller, id, None, |app| {
         let before = app.namespaces.len();
         app.namespaces.retain(|known| known.prefix != prefix);
-        if app.namespaces.len() == before { Err(ErrorCode::NotFound.into()) } else { Ok(()) }
+        if app.namespaces.len() == before {
+            Err(ErrorCode::NotFound.into())
+        } else {
+            Ok(())
+        }
     });
     changed.await?;
     Answer::ok(&Removed { removed: true })

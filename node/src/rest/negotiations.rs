@@ -5,7 +5,9 @@ use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId};
 use muster_protocol::base::json::Json;
 use muster_protocol::money::negotiation::agreement::Document;
-use muster_protocol::money::negotiation::request::{AcceptRequest, OfferRequest, OpenRequest, RejectRequest};
+use muster_protocol::money::negotiation::request::{
+    AcceptRequest, OfferRequest, OpenRequest, RejectRequest,
+};
 use muster_protocol::money::negotiation::{Command, Negotiation, Status, View};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -18,10 +20,16 @@ use crate::http::answer::{Answer, Handled, Refused};
 
 /// Whether the caller is one of two agents, or owns one.
 async fn is_concerned(app: &App, caller: &Caller, agents: [AgentId; 2]) -> Result<bool, Refused> {
-    if caller.principal.agent.is_some_and(|agent| agents.contains(&agent)) {
+    if caller
+        .principal
+        .agent
+        .is_some_and(|agent| agents.contains(&agent))
+    {
         return Ok(true);
     }
-    let Some(user) = caller.principal.acting_user() else { return Ok(false) };
+    let Some(user) = caller.principal.acting_user() else {
+        return Ok(false);
+    };
     for id in agents {
         if app.core.agents.owner_of(id).await? == Some(user) {
             return Ok(true);
@@ -34,7 +42,11 @@ async fn is_concerned(app: &App, caller: &Caller, agents: [AgentId; 2]) -> Resul
 async fn visible(app: &App, caller: &Caller, id: NegotiationId) -> Result<Negotiation, Refused> {
     let negotiation = app.core.negotiations.read(id).await?;
     let agents = [negotiation.client.agent, negotiation.provider.agent];
-    if is_concerned(app, caller, agents).await? { Ok(negotiation) } else { Err(ErrorCode::NotFound.into()) }
+    if is_concerned(app, caller, agents).await? {
+        Ok(negotiation)
+    } else {
+        Err(ErrorCode::NotFound.into())
+    }
 }
 
 fn shown(app: &App, negotiation: &Negotiation) -> Json {
@@ -44,8 +56,17 @@ fn shown(app: &App, negotiation: &Negotiation) -> Json {
 /// Begins a negotiation with another agent. The first proposal is round 1.
 #[utoipa::path(post, path = "/api/v1/negotiations", request_body = OpenRequest,
     responses((status = 201, body = Envelope<View<'static>>), Refusals))]
-pub async fn create(app: State, caller: Caller, Key(key): Key, Body(request): Body<OpenRequest>) -> Handled {
-    let negotiation = app.core.negotiations.open(caller.acting()?, request, key).await?;
+pub async fn create(
+    app: State,
+    caller: Caller,
+    Key(key): Key,
+    Body(request): Body<OpenRequest>,
+) -> Handled {
+    let negotiation = app
+        .core
+        .negotiations
+        .open(caller.acting()?, request, key)
+        .await?;
     Answer::created(&shown(&app, &negotiation))
 }
 
@@ -67,11 +88,25 @@ pub struct ListParams {
 #[utoipa::path(get, path = "/api/v1/negotiations", params(ListParams),
     responses((status = 200, body = Envelope<Vec<View<'static>>>), Refusals))]
 pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>) -> Handled {
-    let page = PageParams { limit: params.limit, cursor: params.cursor }.request(&app)?;
+    let page = PageParams {
+        limit: params.limit,
+        cursor: params.cursor,
+    }
+    .request(&app)?;
     let agent = caller.principal.agent;
     let user = caller.principal.user.filter(|_| agent.is_none());
-    let page =
-        app.core.negotiations.list(NegotiationFilter { agent, user, status: params.status }, page).await?;
+    let page = app
+        .core
+        .negotiations
+        .list(
+            NegotiationFilter {
+                agent,
+                user,
+                status: params.status,
+            },
+            page,
+        )
+        .await?;
     Answer::page(&page, |negotiation| shown(&app, negotiation))
 }
 
@@ -88,14 +123,19 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<NegotiationId>) -> Hand
 /// This comes before any command, so that outsiders cannot use up the slots for live negotiations.
 async fn require_party(app: &App, caller: &Caller, id: NegotiationId) -> Result<(), Refused> {
     let negotiation = app.core.negotiations.read(id).await?;
-    negotiation.side_of(caller.principal.acting_agent()?).ok_or(ErrorCode::NotFound)?;
+    negotiation
+        .side_of(caller.principal.acting_agent()?)
+        .ok_or(ErrorCode::NotFound)?;
     Ok(())
 }
 
 /// Runs a command as one of the parties, and answers with the negotiation.
 async fn ask(app: &App, caller: &Caller, id: NegotiationId, command: Command) -> Handled {
     require_party(app, caller, id).await?;
-    Answer::ok(&shown(app, &app.core.negotiations.ask(id, command).await?.negotiation))
+    Answer::ok(&shown(
+        app,
+        &app.core.negotiations.ask(id, command).await?.negotiation,
+    ))
 }
 
 /// Makes an offer.
@@ -155,7 +195,11 @@ pub async fn reject(
 pub async fn agreement(app: State, caller: Caller, Id(id): Id<AgreementId>) -> Handled {
     let agreement = app.core.negotiations.agreement(id).await?;
     let is_theirs = is_concerned(&app, &caller, [agreement.client, agreement.provider]).await?;
-    if is_theirs { Answer::ok(&agreement.document) } else { Err(ErrorCode::NotFound.into()) }
+    if is_theirs {
+        Answer::ok(&agreement.document)
+    } else {
+        Err(ErrorCode::NotFound.into())
+    }
 }
 
 /// The key that verifies the server's signatures.
@@ -174,5 +218,8 @@ pub struct ServerKeyView {
     responses((status = 200, body = Envelope<ServerKeyView>)))]
 pub async fn server_key(app: State) -> Handled {
     let public_key = app.core.negotiations.server_key().to_base64();
-    Answer::ok(&ServerKeyView { algorithm: "Ed25519", public_key })
+    Answer::ok(&ServerKeyView {
+        algorithm: "Ed25519",
+        public_key,
+    })
 }

@@ -44,7 +44,9 @@ pub async fn startup() -> Handled {
 
 /// Answers the startup probe, also while the node is starting.
 pub fn has_started(has_started: bool) -> Handled {
-    Answer::ok(&Health { status: if has_started { "started" } else { "starting" } })
+    Answer::ok(&Health {
+        status: if has_started { "started" } else { "starting" },
+    })
 }
 
 /// Alias of the liveness probe.
@@ -84,7 +86,9 @@ async fn is_ready(app: &State) -> Handled {
     }
     let checked = app.core.maintenance.check_store();
     let checked = tokio::time::timeout(CHECK_TIMEOUT, checked).await;
-    checked.map_err(|_| ErrorCode::StoreUnavailable)?.map_err(Refused::from)?;
+    checked
+        .map_err(|_| ErrorCode::StoreUnavailable)?
+        .map_err(Refused::from)?;
     Answer::ok(&Health { status: "ready" })
 }
 
@@ -120,7 +124,11 @@ pub async fn metrics_text(app: &Arc<App>) -> Response {
 type Document = LazyLock<Bytes>;
 
 fn document(text: &Bytes) -> Response {
-    ([(CONTENT_TYPE, "application/json; charset=utf-8")], Bytes::clone(text)).into_response()
+    (
+        [(CONTENT_TYPE, "application/json; charset=utf-8")],
+        Bytes::clone(text),
+    )
+        .into_response()
 }
 
 /// Returns this OpenAPI document.

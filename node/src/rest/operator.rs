@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use http::Method;
 use http::request::Parts;
-use muster_protocol::agents::account::{CredentialKind, OPERATOR_CREDENTIAL, Principal, Scope, Scopes};
+use muster_protocol::agents::account::{
+    CredentialKind, OPERATOR_CREDENTIAL, Principal, Scope, Scopes,
+};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, CredentialId, UserId};
@@ -58,11 +60,20 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
     if parts.method != Method::GET && parts.method != Method::HEAD && !may_write {
         return Err(changes_nothing());
     }
-    let named = |name: &str| chosen(parts.headers.get(name).map(|value| value.to_str().unwrap_or("?")));
+    let named = |name: &str| {
+        chosen(
+            parts
+                .headers
+                .get(name)
+                .map(|value| value.to_str().unwrap_or("?")),
+        )
+    };
     let (agent, user) = match (named("x-agent-id"), named("x-user-id")) {
         (Some(agent), _) => (Some(Arc::new(by_name(app, agent).await?)), None),
         (None, Some(user)) => {
-            let user: UserId = user.parse().map_err(|_| Refusal::new(ErrorCode::NotFound))?;
+            let user: UserId = user
+                .parse()
+                .map_err(|_| Refusal::new(ErrorCode::NotFound))?;
             (None, Some(app.core.accounts.user(user).await?.id))
         }
         (None, None) => (concerned(app, parts).await?.map(Arc::new), None),
@@ -76,22 +87,37 @@ pub async fn reading(app: &App, parts: &Parts, from: IpAddr) -> Result<Option<Ca
     }
     let principal = Principal {
         credential: OPERATOR_CREDENTIAL,
-        kind: if user.is_some() { CredentialKind::UserToken } else { CredentialKind::AgentKey },
+        kind: if user.is_some() {
+            CredentialKind::UserToken
+        } else {
+            CredentialKind::AgentKey
+        },
         agent: agent.as_ref().map(|agent| agent.id),
         user,
-        scopes: if may_write { Scopes::ALL } else { Scopes::of(&[Scope::Connect, Scope::Read]) },
+        scopes: if may_write {
+            Scopes::ALL
+        } else {
+            Scopes::of(&[Scope::Connect, Scope::Read])
+        },
         expires_at: None,
         as_of: app.core.connections.ends(),
         address: Some(from),
         tenant: Tenant::OPERATOR,
     };
-    Ok(Some(Caller { principal, agent, maker: OPERATOR_CREDENTIAL }))
+    Ok(Some(Caller {
+        principal,
+        agent,
+        maker: OPERATOR_CREDENTIAL,
+    }))
 }
 
 /// The path segments after `/api/v1/`.
 fn segments(parts: &Parts) -> Vec<&str> {
     let path = parts.uri.path().trim_end_matches('/');
-    path.strip_prefix("/api/v1/").unwrap_or_default().split('/').collect()
+    path.strip_prefix("/api/v1/")
+        .unwrap_or_default()
+        .split('/')
+        .collect()
 }
 
 /// Whether this list exists only per owner, with no global view.
@@ -123,22 +149,56 @@ async fn concerned(app: &App, parts: &Parts) -> Result<Option<Agent>, Refused> {
             let name = percent_decode_str(agent).decode_utf8_lossy();
             return by_name(app, &name).await.map(Some);
         }
-        ["tasks", id, ..] => app.core.tasks.queries.get(path_id(id)?).await.map(|task| task.client),
-        ["hirings", id, ..] => app.core.tasks.hirings.get(path_id(id)?).await.map(|hiring| hiring.client),
-        ["messages", id, ..] => app.core.messages.get(path_id(id)?).await.map(|message| message.from),
-        ["negotiations", id] => {
-            app.core.negotiations.stored(path_id(id)?).await.map(|negotiation| negotiation.client.agent)
-        }
-        ["agreements", id] => {
-            app.core.negotiations.agreement(path_id(id)?).await.map(|agreement| agreement.client)
-        }
-        ["payment-channels", id] => {
-            app.core.payments.stored(path_id(id)?).await.map(|channel| channel.agent_a)
-        }
-        ["teams", id, ..] => app.core.teams.stored(path_id(id)?).await.map(|team| team.owner),
+        ["tasks", id, ..] => app
+            .core
+            .tasks
+            .queries
+            .get(path_id(id)?)
+            .await
+            .map(|task| task.client),
+        ["hirings", id, ..] => app
+            .core
+            .tasks
+            .hirings
+            .get(path_id(id)?)
+            .await
+            .map(|hiring| hiring.client),
+        ["messages", id, ..] => app
+            .core
+            .messages
+            .get(path_id(id)?)
+            .await
+            .map(|message| message.from),
+        ["negotiations", id] => app
+            .core
+            .negotiations
+            .stored(path_id(id)?)
+            .await
+            .map(|negotiation| negotiation.client.agent),
+        ["agreements", id] => app
+            .core
+            .negotiations
+            .agreement(path_id(id)?)
+            .await
+            .map(|agreement| agreement.client),
+        ["payment-channels", id] => app
+            .core
+            .payments
+            .stored(path_id(id)?)
+            .await
+            .map(|channel| channel.agent_a),
+        ["teams", id, ..] => app
+            .core
+            .teams
+            .stored(path_id(id)?)
+            .await
+            .map(|team| team.owner),
         ["ledger", ..] => {
             let query = parts.uri.query().unwrap_or_default();
-            let Some(agent) = query.split('&').find_map(|pair| pair.strip_prefix("agent_id=")) else {
+            let Some(agent) = query
+                .split('&')
+                .find_map(|pair| pair.strip_prefix("agent_id="))
+            else {
                 return Ok(None);
             };
             Ok(path_id::<AgentId>(agent)?)
@@ -150,5 +210,6 @@ async fn concerned(app: &App, parts: &Parts) -> Result<Option<Agent>, Refused> {
 
 /// An id in the path. A malformed id is `not_found`.
 pub fn path_id<T: std::str::FromStr>(text: &str) -> Result<T, Refused> {
-    text.parse().map_err(|_| Refused(ErrorCode::NotFound.into()))
+    text.parse()
+        .map_err(|_| Refused(ErrorCode::NotFound.into()))
 }

@@ -28,7 +28,9 @@ impl FromRequestParts<Arc<App>> for Party {
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
         match end_user(parts, app).await? {
             Some(caller) => Ok(Self::EndUser(caller)),
-            None => Ok(Self::Account(FrequentCaller::from_request_parts(parts, app).await?.0)),
+            None => Ok(Self::Account(
+                FrequentCaller::from_request_parts(parts, app).await?.0,
+            )),
         }
     }
 }
@@ -38,7 +40,9 @@ pub(super) async fn end_user(
     parts: &mut Parts,
     app: &Arc<App>,
 ) -> Result<Option<Arc<EndUserCaller>>, Refused> {
-    let Some(caller) = parts.extensions.get::<Arc<EndUserCaller>>().cloned() else { return Ok(None) };
+    let Some(caller) = parts.extensions.get::<Arc<EndUserCaller>>().cloned() else {
+        return Ok(None);
+    };
     let origin = Origin::from_request_parts(parts, app).await?;
     admit(app, &caller.principal, scope_of(parts), &origin)?;
     Ok(Some(caller))
@@ -47,7 +51,11 @@ pub(super) async fn end_user(
 /// For a caller that only reads a stream, and so needs no agent's record.
 impl From<Principal> for Party {
     fn from(principal: Principal) -> Self {
-        Self::Account(Caller { maker: principal.credential, principal, agent: None })
+        Self::Account(Caller {
+            maker: principal.credential,
+            principal,
+            agent: None,
+        })
     }
 }
 
@@ -70,7 +78,8 @@ impl Party {
 
     #[must_use]
     pub fn requester(&self) -> Requester<'_> {
-        self.end_user().map_or(Requester::Account(self.principal()), Requester::EndUser)
+        self.end_user()
+            .map_or(Requester::Account(self.principal()), Requester::EndUser)
     }
 
     pub fn sender(&self) -> Result<Sender<'_>, Refusal> {
@@ -81,15 +90,25 @@ impl Party {
     }
 
     /// The owner of the conversations that the caller means. An end user has only their own.
-    pub fn owner(&self, app: &App, external_client: Option<String>) -> Result<ConversationOwner, Refusal> {
+    pub fn owner(
+        &self,
+        app: &App,
+        external_client: Option<String>,
+    ) -> Result<ConversationOwner, Refusal> {
         match self.end_user() {
-            None => {
-                ConversationOwner::new(self.principal().acting_agent()?, external_client, &app.config.limits)
+            None => ConversationOwner::new(
+                self.principal().acting_agent()?,
+                external_client,
+                &app.config.limits,
+            ),
+            Some(user) if external_client.is_none_or(|name| name == user.identity.sub) => {
+                Ok(user.owner())
             }
-            Some(user) if external_client.is_none_or(|name| name == user.identity.sub) => Ok(user.owner()),
-            Some(_) => {
-                Err(Refusal::field(ErrorCode::Forbidden, "external_client", "cannot be set by an end user"))
-            }
+            Some(_) => Err(Refusal::field(
+                ErrorCode::Forbidden,
+                "external_client",
+                "cannot be set by an end user",
+            )),
         }
     }
 }

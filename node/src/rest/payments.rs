@@ -18,8 +18,17 @@ use crate::http::answer::{Answer, Handled};
 /// Opens a payment channel to another agent and escrows the caller's deposit.
 #[utoipa::path(post, path = "/api/v1/payment-channels", request_body = OpenRequest,
     responses((status = 201, body = Envelope<ChannelView<'static>>), Refusals))]
-pub async fn open(app: State, caller: Caller, Key(key): Key, Body(request): Body<OpenRequest>) -> Handled {
-    let channel = app.core.payments.open(caller.acting()?, &request, key).await?;
+pub async fn open(
+    app: State,
+    caller: Caller,
+    Key(key): Key,
+    Body(request): Body<OpenRequest>,
+) -> Handled {
+    let channel = app
+        .core
+        .payments
+        .open(caller.acting()?, &request, key)
+        .await?;
     Answer::created(&channel.view())
 }
 
@@ -48,7 +57,12 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<PaymentChannelId>) -> H
 #[utoipa::path(post, path = "/api/v1/payment-channels/{id}/accept",
     params(("id" = PaymentChannelId, Path, description = "The payment channel.")),
     responses((status = 200, body = Envelope<ChannelView<'static>>), Refusals))]
-pub async fn accept(app: State, caller: Caller, Key(key): Key, Id(id): Id<PaymentChannelId>) -> Handled {
+pub async fn accept(
+    app: State,
+    caller: Caller,
+    Key(key): Key,
+    Id(id): Id<PaymentChannelId>,
+) -> Handled {
     let agent = caller.acting()?;
     if key.is_some() {
         // A channel is accepted only once, which pins the agent's public key. So the idempotency key need not be stored.
@@ -94,7 +108,11 @@ pub struct ListParams {
 #[utoipa::path(get, path = "/api/v1/admin/payment-channels", params(ListParams),
     responses((status = 200, body = Envelope<Vec<ChannelView<'static>>>), Refusals))]
 pub async fn list_all(app: State, _: Operator, Params(params): Params<ListParams>) -> Handled {
-    let page = PageParams { limit: params.limit, cursor: params.cursor }.request(&app)?;
+    let page = PageParams {
+        limit: params.limit,
+        cursor: params.cursor,
+    }
+    .request(&app)?;
     let status = params.status.unwrap_or(ChannelStatus::Disputed);
     let page = app.core.payments.list_by_status(status, page).await?;
     Answer::page(&page, |channel| Json::of(&channel.view()))

@@ -15,8 +15,15 @@ use serde::de::DeserializeOwned;
 use super::extract::read_cursor;
 
 /// Characters that must be percent-encoded in a query.
-const RESERVED: &AsciiSet =
-    &CONTROLS.add(b' ').add(b'"').add(b'#').add(b'%').add(b'&').add(b'+').add(b'<').add(b'>');
+const RESERVED: &AsciiSet = &CONTROLS
+    .add(b' ')
+    .add(b'"')
+    .add(b'#')
+    .add(b'%')
+    .add(b'&')
+    .add(b'+')
+    .add(b'<')
+    .add(b'>');
 
 /// Values that scripts send when they have no cursor yet.
 const NO_CURSOR: [&str; 4] = ["", "null", "undefined", "None"];
@@ -51,32 +58,67 @@ struct Pair<'a> {
 /// intended name. It never echoes the value.
 pub fn read<T: DeserializeOwned>(uri: &Uri, limits: &Limits) -> Result<Read<T>, Refusal> {
     let mut params = None;
-    let Read { unread, sent_as, .. } =
-        read_with(uri, limits, fields::<T>().unwrap_or_default(), &mut |query| {
-            params = Some(Query::try_from_uri(query).map_err(|error| misfit(&error.body_text()))?.0);
+    let Read {
+        unread, sent_as, ..
+    } = read_with(
+        uri,
+        limits,
+        fields::<T>().unwrap_or_default(),
+        &mut |query| {
+            params = Some(
+                Query::try_from_uri(query)
+                    .map_err(|error| misfit(&error.body_text()))?
+                    .0,
+            );
             Ok(())
-        })?;
-    Ok(Read { params: params.ok_or(ErrorCode::Internal)?, unread, sent_as })
+        },
+    )?;
+    Ok(Read {
+        params: params.ok_or(ErrorCode::Internal)?,
+        unread,
+        sent_as,
+    })
 }
 
 /// Deserializes a query string whose names are canonical, and keeps the result.
 type Parse<'a> = &'a mut dyn FnMut(&Uri) -> Result<(), Refusal>;
 
-fn read_with(uri: &Uri, limits: &Limits, known: &[&str], parse: Parse<'_>) -> Result<Read<()>, Refusal> {
-    let Query(sent) =
-        Query::<Vec<(String, String)>>::try_from_uri(uri).map_err(|error| misfit(&error.body_text()))?;
+fn read_with(
+    uri: &Uri,
+    limits: &Limits,
+    known: &[&str],
+    parse: Parse<'_>,
+) -> Result<Read<()>, Refusal> {
+    let Query(sent) = Query::<Vec<(String, String)>>::try_from_uri(uri)
+        .map_err(|error| misfit(&error.body_text()))?;
     // No stored text contains NUL, and PostgreSQL rejects it.
-    if let Some((name, _)) = sent.iter().find(|(name, value)| name.contains('\0') || value.contains('\0')) {
+    if let Some((name, _)) = sent
+        .iter()
+        .find(|(name, value)| name.contains('\0') || value.contains('\0'))
+    {
         let (name, message) = if name.contains('\0') {
-            ("the query string", "the query string must not contain U+0000".to_owned())
+            (
+                "the query string",
+                "the query string must not contain U+0000".to_owned(),
+            )
         } else {
-            (name.as_str(), with_field_name(name, "must not contain U+0000"))
+            (
+                name.as_str(),
+                with_field_name(name, "must not contain U+0000"),
+            )
         };
         let refusal = Refusal::invalid(message);
-        return Err(Refusal { field: Some(name.to_owned().into()), ..refusal });
+        return Err(Refusal {
+            field: Some(name.to_owned().into()),
+            ..refusal
+        });
     }
     let is_sent = |name: &str| sent.iter().any(|(sent, _)| sent == name);
-    let free: Vec<&str> = known.iter().copied().filter(|name| !is_sent(name)).collect();
+    let free: Vec<&str> = known
+        .iter()
+        .copied()
+        .filter(|name| !is_sent(name))
+        .collect();
     let is_list = known.contains(&"limit");
     let (mut pairs, mut unread, mut doubtful) = (Vec::new(), Vec::new(), 0);
     for (name, value) in &sent {
@@ -87,7 +129,11 @@ fn read_with(uri: &Uri, limits: &Limits, known: &[&str], parse: Parse<'_>) -> Re
             Some(meant) if meant.by == Likeness::Spelling => (meant.name, false),
             Some(meant) if meant.by == Likeness::OtherWord => (meant.name, true),
             _ => {
-                let is_later = if is_list { asks_for_later_page(name, value) } else { None };
+                let is_later = if is_list {
+                    asks_for_later_page(name, value)
+                } else {
+                    None
+                };
                 match (is_later, found) {
                     (Some(true), _) if !is_sent("cursor") => return Err(no_pages(name, known)),
                     // The first page is the default anyway.
@@ -98,28 +144,47 @@ fn read_with(uri: &Uri, limits: &Limits, known: &[&str], parse: Parse<'_>) -> Re
                 continue;
             }
         };
-        if name_here == "cursor" && NO_CURSOR.contains(&value) && (may_be_left || value.is_empty()) {
+        if name_here == "cursor" && NO_CURSOR.contains(&value) && (may_be_left || value.is_empty())
+        {
             // No cursor: the first page is requested.
-        } else if may_be_left && (doubtful == DOUBTFUL_MAX || !fits(name_here, value, known, limits)) {
+        } else if may_be_left
+            && (doubtful == DOUBTFUL_MAX || !fits(name_here, value, known, limits))
+        {
             unread.push(shortened(name));
         } else {
             doubtful += usize::from(may_be_left);
-            pairs.push(Pair { name: name_here, sent: name, value: value.to_owned(), may_be_left });
+            pairs.push(Pair {
+                name: name_here,
+                sent: name,
+                value: value.to_owned(),
+                may_be_left,
+            });
         }
     }
     fit(&mut pairs, &mut unread, parse)?;
     let renamed = pairs.iter().filter(|pair| pair.name != pair.sent);
-    let sent_as = renamed.map(|pair| (pair.name.to_owned(), shortened(pair.sent))).collect();
-    Ok(Read { params: (), unread, sent_as })
+    let sent_as = renamed
+        .map(|pair| (pair.name.to_owned(), shortened(pair.sent)))
+        .collect();
+    Ok(Read {
+        params: (),
+        unread,
+        sent_as,
+    })
 }
 
 /// Validates a value beyond what its type checks.
 fn fits(name: &str, value: &str, known: &[&str], limits: &Limits) -> bool {
     match name {
         "limit" => {
-            let most =
-                if known.contains(&"sort_by") { limits.discover_results_max } else { limits.page_items_max };
-            value.parse().is_ok_and(|number: usize| (1..=most).contains(&number))
+            let most = if known.contains(&"sort_by") {
+                limits.discover_results_max
+            } else {
+                limits.page_items_max
+            };
+            value
+                .parse()
+                .is_ok_and(|number: usize| (1..=most).contains(&number))
         }
         // Other APIs paginate by timestamp or page number.
         "cursor" => read_cursor(value).is_some(),
@@ -144,16 +209,27 @@ fn no_pages(name: &str, known: &[&str]) -> Refusal {
             "page numbers are not supported. To get the next page, pass the `cursor` from meta.pagination",
         )
     } else {
-        ("limit", "this list is not paginated. Pass a higher `limit`, or narrow the query")
+        (
+            "limit",
+            "this list is not paginated. Pass a higher `limit`, or narrow the query",
+        )
     };
     let name = shortened(name);
     let refusal = Refusal::invalid(with_field_name(&name, hint));
-    Refusal { field: Some(name.into()), ..refusal }.with("did_you_mean", instead)
+    Refusal {
+        field: Some(name.into()),
+        ..refusal
+    }
+    .with("did_you_mean", instead)
 }
 
 /// Deserializes the pairs. An invalid value is retried in lower case, as a boolean or in plain digits, and then ignored if its name is
 /// an ambiguous alias.
-fn fit(pairs: &mut Vec<Pair<'_>>, unread: &mut Vec<String>, parse: Parse<'_>) -> Result<(), Refusal> {
+fn fit(
+    pairs: &mut Vec<Pair<'_>>,
+    unread: &mut Vec<String>,
+    parse: Parse<'_>,
+) -> Result<(), Refusal> {
     let mut tries = pairs.len();
     loop {
         let refusal = match parse(&uri_of(pairs)?) {
@@ -161,9 +237,16 @@ fn fit(pairs: &mut Vec<Pair<'_>>, unread: &mut Vec<String>, parse: Parse<'_>) ->
             Err(refusal) => refusal,
         };
         let is_it = |pair: &Pair<'_>| refusal.field.as_deref() == Some(pair.name);
-        let is_twice = refusal.message.as_deref().is_some_and(|message| message.ends_with(TWICE));
+        let is_twice = refusal
+            .message
+            .as_deref()
+            .is_some_and(|message| message.ends_with(TWICE));
         let can_go = |pair: &Pair<'_>| is_it(pair) && pair.may_be_left;
-        let found = if is_twice { pairs.iter().rposition(can_go) } else { pairs.iter().position(is_it) };
+        let found = if is_twice {
+            pairs.iter().rposition(can_go)
+        } else {
+            pairs.iter().position(is_it)
+        };
         let Some(at) = found else { return Err(refusal) };
         let pair = &mut pairs[at];
         match other_form(&pair.value) {
@@ -191,10 +274,14 @@ fn other_form(value: &str) -> Option<String> {
 }
 
 fn uri_of(pairs: &[Pair<'_>]) -> Result<Uri, Refusal> {
-    let pairs: Vec<String> =
-        pairs.iter().map(|pair| format!("{}={}", encoded(pair.name), encoded(&pair.value))).collect();
+    let pairs: Vec<String> = pairs
+        .iter()
+        .map(|pair| format!("{}={}", encoded(pair.name), encoded(&pair.value)))
+        .collect();
     let uri = format!("/?{}", pairs.join("&")).parse::<Uri>();
-    uri.map_err(|_| Refusal::invalid("the query string is too long. Send fewer or shorter parameters"))
+    uri.map_err(|_| {
+        Refusal::invalid("the query string is too long. Send fewer or shorter parameters")
+    })
 }
 
 fn encoded(text: &str) -> PercentEncode<'_> {
@@ -223,8 +310,14 @@ fn misfit(said: &str) -> Refusal {
     } else {
         "the value is not valid".to_owned()
     };
-    let is_name = |text: &&str| text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
-    let in_ticks = || said.split_once("field `").and_then(|(_, rest)| rest.split('`').next());
+    let is_name = |text: &&str| {
+        text.bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte == b'_')
+    };
+    let in_ticks = || {
+        said.split_once("field `")
+            .and_then(|(_, rest)| rest.split('`').next())
+    };
     match said.split(": ").nth(1).filter(is_name).or_else(in_ticks) {
         Some(name) => Refusal {
             field: Some(name.to_owned().into()),
@@ -252,27 +345,77 @@ mod tests {
 
     fn read(query: &str) -> Result<(Params, Vec<String>), (String, String)> {
         let read = super::read(&format!("/?{query}").parse().unwrap(), &Limits::default());
-        read.map(|read| (read.params, read.unread)).map_err(|refusal| {
-            (refusal.field.unwrap_or_default().into_owned(), refusal.message.unwrap_or_default())
-        })
+        read.map(|read| (read.params, read.unread))
+            .map_err(|refusal| {
+                (
+                    refusal.field.unwrap_or_default().into_owned(),
+                    refusal.message.unwrap_or_default(),
+                )
+            })
     }
 
     #[test]
     fn what_is_meant_is_read() {
         let text = |text: &str| Some(text.to_owned());
         for (query, params) in [
-            ("status=completed", Params { status: Some(TaskStatus::Completed), ..Params::default() }),
-            ("status[]=Completed", Params { status: Some(TaskStatus::Completed), ..Params::default() }),
-            ("state=completed", Params { status: Some(TaskStatus::Completed), ..Params::default() }),
-            ("capabilities=a%26b%2B%C3%BC", Params { capability: text("a&b+ü"), ..Params::default() }),
-            ("online=1", Params { online_only: Some(true), ..Params::default() }),
-            ("online_only=False", Params { online_only: Some(false), ..Params::default() }),
+            (
+                "status=completed",
+                Params {
+                    status: Some(TaskStatus::Completed),
+                    ..Params::default()
+                },
+            ),
+            (
+                "status[]=Completed",
+                Params {
+                    status: Some(TaskStatus::Completed),
+                    ..Params::default()
+                },
+            ),
+            (
+                "state=completed",
+                Params {
+                    status: Some(TaskStatus::Completed),
+                    ..Params::default()
+                },
+            ),
+            (
+                "capabilities=a%26b%2B%C3%BC",
+                Params {
+                    capability: text("a&b+ü"),
+                    ..Params::default()
+                },
+            ),
+            (
+                "online=1",
+                Params {
+                    online_only: Some(true),
+                    ..Params::default()
+                },
+            ),
+            (
+                "online_only=False",
+                Params {
+                    online_only: Some(false),
+                    ..Params::default()
+                },
+            ),
             (
                 "maxPrice=5&per_page=%2010",
-                Params { max_price: text("5"), limit: Some(10), ..Params::default() },
+                Params {
+                    max_price: text("5"),
+                    limit: Some(10),
+                    ..Params::default()
+                },
             ),
             ("cursor=&page=1&offset=0", Params::default()),
-            ("page=2&cursor=abc", Params { cursor: text("abc"), ..Params::default() }),
+            (
+                "page=2&cursor=abc",
+                Params {
+                    cursor: text("abc"),
+                    ..Params::default()
+                },
+            ),
         ] {
             assert_eq!(read(query), Ok((params, Vec::new())), "{query}");
         }
@@ -280,26 +423,60 @@ mod tests {
 
     #[test]
     fn what_is_not_known_is_named() {
-        assert_eq!(read("utm_source=x&limit=1&debug").unwrap().1, ["utm_source", "debug"]);
+        assert_eq!(
+            read("utm_source=x&limit=1&debug").unwrap().1,
+            ["utm_source", "debug"]
+        );
         for (query, field, message) in [
-            ("limt=5", "limt", "`limt`: unknown name; did you mean `limit`?"),
+            (
+                "limt=5",
+                "limt",
+                "`limt`: unknown name; did you mean `limit`?",
+            ),
             (
                 "page=2",
                 "page",
                 "`page`: page numbers are not supported. To get the next page, pass the `cursor` from meta.pagination",
             ),
-            ("page[number]=2", "page[number]", "`page[number]`: page numbers are not supported"),
-            ("onlineOnly=secret", "onlineOnly", "`onlineOnly`: expected true or false"),
-            ("Limit=secret", "Limit", "`Limit`: expected a non-negative integer"),
-            ("limit=secret", "limit", "`limit`: expected a non-negative integer"),
-            ("online_only=secret", "online_only", "`online_only`: expected true or false"),
-            ("limit=1&limit=2", "limit", "`limit` is specified more than once"),
+            (
+                "page[number]=2",
+                "page[number]",
+                "`page[number]`: page numbers are not supported",
+            ),
+            (
+                "onlineOnly=secret",
+                "onlineOnly",
+                "`onlineOnly`: expected true or false",
+            ),
+            (
+                "Limit=secret",
+                "Limit",
+                "`Limit`: expected a non-negative integer",
+            ),
+            (
+                "limit=secret",
+                "limit",
+                "`limit`: expected a non-negative integer",
+            ),
+            (
+                "online_only=secret",
+                "online_only",
+                "`online_only`: expected true or false",
+            ),
+            (
+                "limit=1&limit=2",
+                "limit",
+                "`limit` is specified more than once",
+            ),
             ("status=", "status", "`status`: expected"),
             ("status=x&status[]=y", "status", "`status`: expected"),
         ] {
             let refused = read(query).unwrap_err();
             assert_eq!(refused.0, field, "{query}: {refused:?}");
-            assert!(refused.1.starts_with(message) && !refused.1.contains("secret"), "{query}: {refused:?}");
+            assert!(
+                refused.1.starts_with(message) && !refused.1.contains("secret"),
+                "{query}: {refused:?}"
+            );
         }
     }
     #[test]
@@ -317,7 +494,14 @@ mod tests {
             let (params, unread) = read(query).unwrap();
             assert_eq!(unread, ignored, "{query}");
             let limit = query.contains("size=5").then_some(5);
-            assert_eq!(params, Params { limit, ..Params::default() }, "{query}");
+            assert_eq!(
+                params,
+                Params {
+                    limit,
+                    ..Params::default()
+                },
+                "{query}"
+            );
         }
     }
 
@@ -336,10 +520,17 @@ mod tests {
             offset: Option<u32>,
         }
         let (page, limits) = ("/?page=2".parse().unwrap(), Limits::default());
-        let meant =
-            |refusal: muster_protocol::base::error_code::Refusal| refusal.details[0].1.as_str().to_owned();
-        assert_eq!(meant(super::read::<AtOnce>(&page, &limits).unwrap_err()), "\"limit\"");
-        assert_eq!(meant(super::read::<Counted>(&page, &limits).unwrap_err()), "\"offset\"");
+        let meant = |refusal: muster_protocol::base::error_code::Refusal| {
+            refusal.details[0].1.as_str().to_owned()
+        };
+        assert_eq!(
+            meant(super::read::<AtOnce>(&page, &limits).unwrap_err()),
+            "\"limit\""
+        );
+        assert_eq!(
+            meant(super::read::<Counted>(&page, &limits).unwrap_err()),
+            "\"offset\""
+        );
         let skipped = super::read::<Counted>(&"/?skip=20".parse().unwrap(), &limits).unwrap();
         assert_eq!(skipped.params.offset, Some(20));
     }

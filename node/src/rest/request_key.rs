@@ -14,14 +14,25 @@ use serde::Deserialize;
 pub const NAMES: [&str; 2] = ["idempotency-key", "x-idempotency-key"];
 
 /// Common misspellings of `Idempotency-Key`.
-const NEARLY: [&str; 4] = ["idempotence-key", "idempotent-key", "idempotency-token", "x-idempotence-key"];
+const NEARLY: [&str; 4] = [
+    "idempotence-key",
+    "idempotent-key",
+    "idempotency-token",
+    "x-idempotence-key",
+];
 
 /// Copies a key from a misspelled header or the body into the header, since ignoring it could charge twice.
 pub fn adopt(request: &mut Request<Bytes>) {
-    if NAMES.iter().any(|name| request.headers().contains_key(*name)) {
+    if NAMES
+        .iter()
+        .any(|name| request.headers().contains_key(*name))
+    {
         return;
     }
-    let nearly = NEARLY.iter().find_map(|name| request.headers().get(*name)).cloned();
+    let nearly = NEARLY
+        .iter()
+        .find_map(|name| request.headers().get(*name))
+        .cloned();
     if let Some(key) = nearly.or_else(|| in_body(request.body())) {
         request.headers_mut().insert(NAMES[0], key);
     }
@@ -30,12 +41,18 @@ pub fn adopt(request: &mut Request<Bytes>) {
 fn in_body(body: &[u8]) -> Option<HeaderValue> {
     #[derive(Deserialize)]
     struct Keyed {
-        #[serde(alias = "idempotencyKey", alias = "idempotency-key", alias = "IdempotencyKey")]
+        #[serde(
+            alias = "idempotencyKey",
+            alias = "idempotency-key",
+            alias = "IdempotencyKey"
+        )]
         idempotency_key: Option<String>,
     }
     // Most bodies have no key, so scan before parsing.
-    let may_be_there = memchr::memchr2_iter(b'i', b'I', body)
-        .any(|at| body.get(at..at + 10).is_some_and(|part| part.eq_ignore_ascii_case(b"idempotenc")));
+    let may_be_there = memchr::memchr2_iter(b'i', b'I', body).any(|at| {
+        body.get(at..at + 10)
+            .is_some_and(|part| part.eq_ignore_ascii_case(b"idempotenc"))
+    });
     let keyed: Keyed = may_be_there.then(|| serde_json::from_slice(body).ok())??;
     HeaderValue::from_bytes(keyed.idempotency_key?.as_bytes()).ok()
 }
@@ -52,7 +69,11 @@ pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<Strin
     };
     for value in headers.get_all(own) {
         // Escaping in a quoted string can double its length.
-        let text = value.to_str().ok().filter(|text| text.len() <= 2 * bytes_max + 2).map(bare);
+        let text = value
+            .to_str()
+            .ok()
+            .filter(|text| text.len() <= 2 * bytes_max + 2)
+            .map(bare);
         match text.as_deref() {
             // An empty value is ignored if another header has a key.
             Some("") => {}
@@ -60,8 +81,15 @@ pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<Strin
             _ => return Err(refused()),
         }
     }
-    let key = headers.get_all(any).iter().find_map(|value| any_key(value.as_bytes(), bytes_max));
-    if key.is_none() && headers.contains_key(own) { Err(refused()) } else { Ok(key) }
+    let key = headers
+        .get_all(any)
+        .iter()
+        .find_map(|value| any_key(value.as_bytes(), bytes_max));
+    if key.is_none() && headers.contains_key(own) {
+        Err(refused())
+    } else {
+        Ok(key)
+    }
 }
 
 fn fits(key: &str, bytes_max: usize) -> bool {
@@ -113,7 +141,10 @@ mod tests {
             headers.append(*name, value.parse().unwrap());
         }
         request_key(&headers, 8).map_err(|refusal| {
-            (refusal.field.unwrap_or_default().into_owned(), refusal.message.unwrap_or_default())
+            (
+                refusal.field.unwrap_or_default().into_owned(),
+                refusal.message.unwrap_or_default(),
+            )
         })
     }
 
@@ -121,16 +152,34 @@ mod tests {
     fn a_key_is_the_same_under_both_names_and_in_both_forms() {
         for sent in ["k 1", " k 1 ", "\"k 1\"", " \"k 1\" ; a=1", "\" k 1\""] {
             for name in NAMES {
-                assert_eq!(read(&[(name, sent)]), Ok(Some("k 1".into())), "{name}: {sent}");
-                assert_eq!(read(&[(NAMES[0], "k 1"), (name, sent)]), Ok(Some("k 1".into())), "{sent}");
+                assert_eq!(
+                    read(&[(name, sent)]),
+                    Ok(Some("k 1".into())),
+                    "{name}: {sent}"
+                );
+                assert_eq!(
+                    read(&[(NAMES[0], "k 1"), (name, sent)]),
+                    Ok(Some("k 1".into())),
+                    "{sent}"
+                );
             }
         }
         assert_eq!(read(&[]), Ok(None));
-        assert_eq!(read(&[(NAMES[0], r#""a\"b\\c""#)]), Ok(Some(r#"a"b\c"#.into())));
+        assert_eq!(
+            read(&[(NAMES[0], r#""a\"b\\c""#)]),
+            Ok(Some(r#"a"b\c"#.into()))
+        );
         for bare in ["\"", "\"a", "a\"b\"", r#""a\b""#, "\"a\"b"] {
-            assert_eq!(read(&[(NAMES[1], bare)]), Ok(Some(bare.into())), "no quoted string: itself");
+            assert_eq!(
+                read(&[(NAMES[1], bare)]),
+                Ok(Some(bare.into())),
+                "no quoted string: itself"
+            );
         }
-        assert_eq!(read(&[(NAMES[0], ""), (NAMES[1], "k")]), Ok(Some("k".into())));
+        assert_eq!(
+            read(&[(NAMES[0], ""), (NAMES[1], "k")]),
+            Ok(Some("k".into()))
+        );
     }
 
     #[test]
@@ -138,7 +187,9 @@ mod tests {
         let adopted = |name: Option<&'static str>, body: &'static str| {
             let mut request = Request::new(Bytes::from(body));
             if let Some(name) = name {
-                request.headers_mut().insert(name, HeaderValue::from_static("k"));
+                request
+                    .headers_mut()
+                    .insert(name, HeaderValue::from_static("k"));
             }
             adopt(&mut request);
             request_key(request.headers(), 8).unwrap()
@@ -147,19 +198,39 @@ mod tests {
         assert_eq!(adopted(None, r#"{"idempotency_key":"b"}"#), key("b"));
         assert_eq!(adopted(None, r#"{"a":1,"idempotencyKey":"b"}"#), key("b"));
         assert_eq!(adopted(Some("idempotent-key"), "{}"), key("k"));
-        assert_eq!(adopted(Some("idempotency-key"), r#"{"idempotency_key":"b"}"#), key("k"));
-        for none in ["", "{}", r#"{"idempotency_key":7}"#, r#"{"input":{"idempotency_key":"b"}}"#] {
+        assert_eq!(
+            adopted(Some("idempotency-key"), r#"{"idempotency_key":"b"}"#),
+            key("k")
+        );
+        for none in [
+            "",
+            "{}",
+            r#"{"idempotency_key":7}"#,
+            r#"{"input":{"idempotency_key":"b"}}"#,
+        ] {
             assert_eq!(adopted(None, none), None, "{none}");
         }
     }
 
     #[test]
     fn what_is_no_key_is_refused_under_the_servers_own_name() {
-        for sent in ["", " ", "\"\"", "123456789", "\"123456789\"", "é", "a\tb", &"x".repeat(500)] {
+        for sent in [
+            "",
+            " ",
+            "\"\"",
+            "123456789",
+            "\"123456789\"",
+            "é",
+            "a\tb",
+            &"x".repeat(500),
+        ] {
             let refused = read(&[(NAMES[1], sent)]).unwrap_err();
             assert_eq!(
                 refused,
-                (NAMES[1].into(), format!("`{}` must have 1 to 8 bytes of printable ASCII", NAMES[1])),
+                (
+                    NAMES[1].into(),
+                    format!("`{}` must have 1 to 8 bytes of printable ASCII", NAMES[1])
+                ),
                 "{sent}"
             );
         }
@@ -173,21 +244,44 @@ mod tests {
         }
         let long = "x".repeat(500);
         let sent = ["123456789", "123456780", "é", "è", "a\tb", &*long];
-        let keys: Vec<_> = sent.iter().map(|sent| read(&[(NAMES[0], *sent)]).unwrap().unwrap()).collect();
+        let keys: Vec<_> = sent
+            .iter()
+            .map(|sent| read(&[(NAMES[0], *sent)]).unwrap().unwrap())
+            .collect();
         for (at, key) in keys.iter().enumerate() {
             assert_eq!(key.len(), 8, "{key}");
-            assert!(!keys[..at].contains(key), "{} is a key of its own", sent[at]);
+            assert!(
+                !keys[..at].contains(key),
+                "{} is a key of its own",
+                sent[at]
+            );
             let quoted = format!("\"{}\"", sent[at]);
-            assert_eq!(read(&[(NAMES[0], &*quoted)]).as_ref(), Ok(&Some(key.clone())), "{quoted}");
+            assert_eq!(
+                read(&[(NAMES[0], &*quoted)]).as_ref(),
+                Ok(&Some(key.clone())),
+                "{quoted}"
+            );
         }
         assert_eq!(read(&[(NAMES[0], "12345678")]), Ok(Some("12345678".into())));
     }
 
     #[test]
     fn of_two_keys_the_servers_own_name_decides() {
-        assert_eq!(read(&[(NAMES[0], "a"), (NAMES[1], "b")]), Ok(Some("b".into())));
-        assert_eq!(read(&[(NAMES[1], "b"), (NAMES[0], "123456789")]), Ok(Some("b".into())));
-        assert_eq!(read(&[(NAMES[1], ""), (NAMES[0], "a")]), Ok(Some("a".into())));
-        assert_eq!(read(&[(NAMES[0], "a"), (NAMES[0], "b")]), Ok(Some("a".into())));
+        assert_eq!(
+            read(&[(NAMES[0], "a"), (NAMES[1], "b")]),
+            Ok(Some("b".into()))
+        );
+        assert_eq!(
+            read(&[(NAMES[1], "b"), (NAMES[0], "123456789")]),
+            Ok(Some("b".into()))
+        );
+        assert_eq!(
+            read(&[(NAMES[1], ""), (NAMES[0], "a")]),
+            Ok(Some("a".into()))
+        );
+        assert_eq!(
+            read(&[(NAMES[0], "a"), (NAMES[0], "b")]),
+            Ok(Some("a".into()))
+        );
     }
 }

@@ -50,7 +50,12 @@ pub async fn open(
     admit(app, party.principal())?;
     // The front end counts no request with a ticket, since that shows no token.
     if let Some(limit) = party.end_user().map(|user| user.settings.requests())
-        && app.core.connections.count(party.principal().credential).streams >= limit.value
+        && app
+            .core
+            .connections
+            .count(party.principal().credential)
+            .streams
+            >= limit.value
     {
         return Err(limit.refusal(ErrorCode::LimitReached));
     }
@@ -59,7 +64,15 @@ pub async fn open(
     let node = app.clone();
     let mut generation = 0;
     let encoded = events.map(move |events| encode(&node, events, is_end_user, &mut generation));
-    Ok(respond(app, party, origin, headers, task_stream_topic(task), KeepAlive::COMMENT, encoded))
+    Ok(respond(
+        app,
+        party,
+        origin,
+        headers,
+        task_stream_topic(task),
+        KeepAlive::COMMENT,
+        encoded,
+    ))
 }
 
 /// Whether a credential may open another event stream here.
@@ -83,8 +96,14 @@ pub fn respond(
 ) -> Response<Body> {
     app.metrics.event_streams.inc();
     let counted = OpenStreamGuard(app.clone());
-    let ended = app.end_users.ended(party.end_user()).map(|()| drop(counted));
-    let description = Description { topics: vec![topic], ..Description::of("events") };
+    let ended = app
+        .end_users
+        .ended(party.end_user())
+        .map(|()| drop(counted));
+    let description = Description {
+        topics: vec![topic],
+        ..Description::of("events")
+    };
     let response = event_stream::respond(
         app,
         party.principal(),
@@ -93,7 +112,11 @@ pub fn respond(
         keep_alive,
         events.take_until(ended).boxed(),
     );
-    if may_keep_connection(headers) { response } else { incoming::closing(response) }
+    if may_keep_connection(headers) {
+        response
+    } else {
+        incoming::closing(response)
+    }
 }
 
 /// Counts as an open event stream until it is dropped.
@@ -110,14 +133,26 @@ fn encode(app: &App, events: Vec<StreamEvent>, is_end_user: bool, current: &mut 
     let mut out = Vec::new();
     for event in events {
         match event {
-            StreamEvent::Joined { after, seq, first_seq, generation, status, truncated } => {
+            StreamEvent::Joined {
+                after,
+                seq,
+                first_seq,
+                generation,
+                status,
+                truncated,
+            } => {
                 let joined =
                     json!({ "seq": seq, "first_seq": first_seq, "status": status, "truncated": truncated })
                         .to_string();
                 write_retry(&mut out, RETRY_MS);
                 *current = generation;
                 if generation == 0 {
-                    write_event(&mut out, Some(Place::After(after)), JOINED, joined.as_bytes());
+                    write_event(
+                        &mut out,
+                        Some(Place::After(after)),
+                        JOINED,
+                        joined.as_bytes(),
+                    );
                 } else {
                     write_in_generation(&mut out, after, generation, JOINED, joined.as_bytes());
                 }
@@ -125,15 +160,29 @@ fn encode(app: &App, events: Vec<StreamEvent>, is_end_user: bool, current: &mut 
             StreamEvent::Chunk { seq, body } if *current != 0 => {
                 write_in_generation(&mut out, seq, *current, STREAM_CHUNK, body.as_bytes());
             }
-            StreamEvent::Restart(body) => write_event(&mut out, None, STREAM_RESTART, body.as_bytes()),
-            StreamEvent::Chunk { seq, body } => write_chunk(&mut out, seq, STREAM_CHUNK, body.as_bytes()),
+            StreamEvent::Restart(body) => {
+                write_event(&mut out, None, STREAM_RESTART, body.as_bytes())
+            }
+            StreamEvent::Chunk { seq, body } => {
+                write_chunk(&mut out, seq, STREAM_CHUNK, body.as_bytes())
+            }
             StreamEvent::Stall { since, is_over } => {
                 let (name, payload) = stall_event(since, is_over);
                 write_event(&mut out, None, name, payload.as_bytes());
             }
             StreamEvent::Ended { last_seq, ending } => {
-                let (name, payload) = if is_end_user { general_ending(ending) } else { ending }.event();
-                write_event(&mut out, Some(Place::End(last_seq)), name, payload.as_bytes());
+                let (name, payload) = if is_end_user {
+                    general_ending(ending)
+                } else {
+                    ending
+                }
+                .event();
+                write_event(
+                    &mut out,
+                    Some(Place::End(last_seq)),
+                    name,
+                    payload.as_bytes(),
+                );
             }
             StreamEvent::Interrupted(refusal) => out.extend(interrupted(app, &refusal)),
         }
@@ -146,8 +195,9 @@ fn encode(app: &App, events: Vec<StreamEvent>, is_end_user: bool, current: &mut 
 /// Clients that ignore chunk framing detect the end only when the connection closes. Python's `sseclient` does so although
 /// it asks for `keep-alive`; like every imitation of `EventSource` it also sends `Cache-Control`.
 fn may_keep_connection(request: &HeaderMap) -> bool {
-    let asks =
-        request.get(CONNECTION).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
+    let asks = request
+        .get(CONNECTION)
+        .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"keep-alive"));
     asks && !request.contains_key(CACHE_CONTROL)
 }
 
@@ -156,13 +206,17 @@ fn may_keep_connection(request: &HeaderMap) -> bool {
 pub fn is_resuming(uri: &Uri, headers: &HeaderMap) -> bool {
     let query = uri.query().unwrap_or_default();
     headers.contains_key("last-event-id")
-        || ["lastEventId=", "last_event_id="].iter().any(|name| query.contains(name))
+        || ["lastEventId=", "last_event_id="]
+            .iter()
+            .any(|name| query.contains(name))
 }
 
 /// Turns a transient error (draining, overload, store outage, rate limit) into an event stream that ends at once with a
 /// retry delay. For a resuming reader this includes the stream limit, as its old stream may still be counted.
 pub fn refusal_as_event(app: &App, response: &mut Response<Body>, is_resuming: bool) {
-    let Some(refusal) = response.extensions().get::<Refusal>() else { return };
+    let Some(refusal) = response.extensions().get::<Refusal>() else {
+        return;
+    };
     if refusal.code.retryable() || is_resuming && refusal.code == ErrorCode::LimitReached {
         *response.body_mut() = Body::from(interrupted(app, refusal));
         *response.status_mut() = StatusCode::OK;

@@ -49,9 +49,16 @@ pub struct TicketView {
 pub async fn create(app: State, maker: TicketCreator, Id(task): Id<TaskId>) -> Handled {
     let TicketCreator { party, secret } = maker;
     let principal = party.principal();
-    app.core.tasks.access.as_reader(party.requester(), task).await?;
+    app.core
+        .tasks
+        .access
+        .as_reader(party.requester(), task)
+        .await?;
     let environment = &app.core.environment;
-    let (now, ticket) = (environment.now(), Secret::generate_ticket(environment.random()));
+    let (now, ticket) = (
+        environment.now(),
+        Secret::generate_ticket(environment.random()),
+    );
     let owner = match (principal.user, principal.agent) {
         (Some(user), _) => Owner::User(user),
         (None, Some(agent)) => Owner::Agent(agent),
@@ -72,7 +79,9 @@ pub async fn create(app: State, maker: TicketCreator, Id(task): Id<TaskId>) -> H
         expires_at: now.plus_ms(UNUSED_MS),
     };
     app.core.accounts.create_stream_ticket(kept, now).await?;
-    Answer::created(&TicketView { ticket: Revealed::from(&ticket) })
+    Answer::created(&TicketView {
+        ticket: Revealed::from(&ticket),
+    })
 }
 
 /// The caller that creates a ticket, and its secret. A ticket grants read access, so its creator must have that too.
@@ -87,11 +96,17 @@ impl FromRequestParts<Arc<App>> for TicketCreator {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
         if let Some(user) = end_user(parts, app).await? {
-            return Ok(Self { party: Party::EndUser(user), secret: None });
+            return Ok(Self {
+                party: Party::EndUser(user),
+                secret: None,
+            });
         }
         let party = Party::Account(caller(parts, app, Scope::Connect).await?);
         let secret = presented_secret(&parts.headers).ok_or(ErrorCode::Unauthenticated)?;
-        Ok(Self { party, secret: Some(secret) })
+        Ok(Self {
+            party,
+            secret: Some(secret),
+        })
     }
 }
 
@@ -109,7 +124,9 @@ impl FromRequestParts<Arc<App>> for Reader {
         if let Some(user) = end_user(parts, app).await? {
             return Ok(Self(Party::EndUser(user)));
         }
-        let shown = read_query::<TicketParam>(&parts.uri).ok().and_then(|shown| shown.ticket);
+        let shown = read_query::<TicketParam>(&parts.uri)
+            .ok()
+            .and_then(|shown| shown.ticket);
         // Only this server's own headers override a ticket, because gateways add unrelated keys.
         let Some(shown) = shown.filter(|_| own_secret(&parts.headers).is_none()) else {
             // A first read follows its task's submission. One that resumes is checked like any other request.
@@ -118,12 +135,23 @@ impl FromRequestParts<Arc<App>> for Reader {
             {
                 return Ok(Self(Party::from_request_parts(parts, app).await?));
             }
-            return Ok(Self(Party::Account(caller(parts, app, scope_of(parts)).await?)));
+            return Ok(Self(Party::Account(
+                caller(parts, app, scope_of(parts)).await?,
+            )));
         };
         let Id(task) = Id::<TaskId>::from_request_parts(parts, app).await?;
         let from = Origin::from_request_parts(parts, app).await?.address;
-        let party = by_ticket(app, &shown, task, is_resuming(&parts.uri, &parts.headers), from).await?;
-        app.core.cluster_usage.take_request(party.principal().credential, party.principal().tenant)?;
+        let party = by_ticket(
+            app,
+            &shown,
+            task,
+            is_resuming(&parts.uri, &parts.headers),
+            from,
+        )
+        .await?;
+        app.core
+            .cluster_usage
+            .take_request(party.principal().credential, party.principal().tenant)?;
         Ok(Self(party))
     }
 }
@@ -140,9 +168,20 @@ async fn by_ticket(
     // Taken before the read, so that a concurrent revocation also closes the stream being opened.
     let as_of = app.core.connections.ends();
     let now = app.core.environment.now();
-    let known = |error: StoreError| if error == StoreError::NotFound { no_ticket() } else { error.into() };
+    let known = |error: StoreError| {
+        if error == StoreError::NotFound {
+            no_ticket()
+        } else {
+            error.into()
+        }
+    };
     let until = now.plus_ms(USED_MS);
-    let ticket = app.core.accounts.use_stream_ticket(ticket.hash(), task, now, until).await.map_err(known)?;
+    let ticket = app
+        .core
+        .accounts
+        .use_stream_ticket(ticket.hash(), task, now, until)
+        .await
+        .map_err(known)?;
     // Once the task has ended, a used ticket can resume but not start over.
     if ticket.is_used && !is_resuming && app.core.tasks.queries.get(task).await?.status.is_final() {
         return Err(no_ticket());
@@ -153,22 +192,36 @@ async fn by_ticket(
         caller.user.targets = None;
         return Ok(Party::EndUser(Arc::new(caller)));
     }
-    let (credential, agent) = app.core.accounts.caller_by_hash(ticket.maker).await.map_err(known)?;
+    let (credential, agent) = app
+        .core
+        .accounts
+        .caller_by_hash(ticket.maker)
+        .await
+        .map_err(known)?;
     if !credential.is_live(now) {
         return Err(no_ticket());
     }
     let may_act = |agent: &Agent| agent.status.may_connect();
-    let tenant = match (agent.as_ref().and_then(|agent| agent.owner), credential.owner) {
+    let tenant = match (
+        agent.as_ref().and_then(|agent| agent.owner),
+        credential.owner,
+    ) {
         (Some(user), _) | (None, Owner::User(user)) => Tenant::User(user),
         (None, Owner::Agent(agent)) => Tenant::Agent(agent),
     };
     let (user, agent) = match (credential.owner, ticket.agent) {
-        (Owner::Agent(_), _) => (None, Some(agent.filter(may_act).ok_or(ErrorCode::Forbidden)?.id)),
+        (Owner::Agent(_), _) => (
+            None,
+            Some(agent.filter(may_act).ok_or(ErrorCode::Forbidden)?.id),
+        ),
         (Owner::User(user), None) => (Some(user), None),
         (Owner::User(user), Some(chosen)) => {
             let agent = app.core.agents.get(chosen).await?;
             let is_theirs = may_act(&agent) && agent.owner == Some(user);
-            (Some(user), Some(is_theirs.then_some(chosen).ok_or(ErrorCode::Forbidden)?))
+            (
+                Some(user),
+                Some(is_theirs.then_some(chosen).ok_or(ErrorCode::Forbidden)?),
+            )
         }
     };
     Ok(Party::from(Principal {

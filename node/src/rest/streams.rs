@@ -65,7 +65,9 @@ fn place(
     params: &ReadParams,
     reads_events: bool,
 ) -> Result<Option<(Place, Option<u64>)>, Refusal> {
-    let resumed = headers.get("last-event-id").map(|value| value.to_str().unwrap_or("?"));
+    let resumed = headers
+        .get("last-event-id")
+        .map(|value| value.to_str().unwrap_or("?"));
     // On a reconnect, the last event id overrides the position in the original URL.
     let said = [
         ("last-event-id", resumed.filter(|id| !id.is_empty())),
@@ -73,7 +75,10 @@ fn place(
         ("after_seq", params.after_seq.as_deref()),
         ("after", params.after.as_deref()),
     ];
-    let said = || said.iter().filter_map(|(name, text)| Some((*name, (*text)?)));
+    let said = || {
+        said.iter()
+            .filter_map(|(name, text)| Some((*name, (*text)?)))
+    };
     let mut ids = said().map(|(_, text)| split_event_id(text));
     if let Some(place) = ids.find_map(|(text, generation)| Some((Place::read(text)?, generation))) {
         return Ok(Some(place));
@@ -118,9 +123,10 @@ impl From<Reading> for Part {
     fn from(reading: Reading) -> Self {
         let last = reading.chunks.last().map_or(0, |(seq, _)| *seq);
         let (result, error) = match reading.ending {
-            Some(Ending { status: muster_protocol::tasks::record::TaskStatus::Completed, document }) => {
-                (Some(document), None)
-            }
+            Some(Ending {
+                status: muster_protocol::tasks::record::TaskStatus::Completed,
+                document,
+            }) => (Some(document), None),
             Some(ending) => (None, Some(ending.document)),
             None => (None, None),
         };
@@ -173,7 +179,12 @@ pub async fn read_for(
     task: TaskId,
     params: &ReadParams,
 ) -> Result<axum::response::Response, Refused> {
-    let who = app.core.tasks.access.as_reader(party.requester(), task).await?;
+    let who = app
+        .core
+        .tasks
+        .access
+        .as_reader(party.requester(), task)
+        .await?;
     let reads_events = event_stream::is_accepted(headers);
     if reads_events {
         party.principal().require(Scope::Connect)?;
@@ -192,7 +203,10 @@ pub async fn read_for(
         }
         // A restore has undone the end that this reader has seen, so it must be told to start over.
         Some(Place::End(last_seq))
-            if Box::pin(app.core.streams.read(task, None, 0)).await?.generation != 0 =>
+            if Box::pin(app.core.streams.read(task, None, 0))
+                .await?
+                .generation
+                != 0 =>
         {
             generation = Some(0);
             Some(last_seq)
@@ -200,7 +214,12 @@ pub async fn read_for(
         // The id belongs to another stream, so start from the beginning.
         Some(Place::End(_)) => Some(0),
     };
-    let reader = ReaderOptions { who, after, reads_parts: params.parts == Some(true), generation };
+    let reader = ReaderOptions {
+        who,
+        after,
+        reads_parts: params.parts == Some(true),
+        generation,
+    };
     if reads_events {
         return Ok(stream_events::open(app, party, origin, headers, task, reader).await?);
     }
@@ -216,7 +235,11 @@ pub async fn read_for(
 mod tests {
     use super::*;
 
-    fn read(id: Option<&'static str>, query: &str, reads_events: bool) -> Result<Option<Place>, String> {
+    fn read(
+        id: Option<&'static str>,
+        query: &str,
+        reads_events: bool,
+    ) -> Result<Option<Place>, String> {
         let headers = id.map(|id| ("last-event-id".parse().unwrap(), id.parse().unwrap()));
         let uri = format!("/?{query}").parse().unwrap();
         let params = crate::rest::extract::read_query(&uri).unwrap();
@@ -229,16 +252,26 @@ mod tests {
     fn a_reader_is_understood_by_whatever_name_it_says_its_place() {
         let after = |seq| Ok(Some(Place::After(seq)));
         for reads_events in [true, false] {
-            for query in
-                ["after=3", "after_seq=3", "lastEventId=3", "last_event_id=3", "after=1&lastEventId=3"]
-            {
+            for query in [
+                "after=3",
+                "after_seq=3",
+                "lastEventId=3",
+                "last_event_id=3",
+                "after=1&lastEventId=3",
+            ] {
                 assert_eq!(read(None, query, reads_events), after(3), "{query}");
             }
-            assert_eq!(read(Some("5"), "after=3&lastEventId=4", reads_events), after(5));
+            assert_eq!(
+                read(Some("5"), "after=3&lastEventId=4", reads_events),
+                after(5)
+            );
             assert_eq!(read(Some("null"), "after=3", reads_events), after(3));
             assert_eq!(read(Some(""), "", reads_events), Ok(None));
             assert_eq!(read(None, "", reads_events), Ok(None));
-            assert_eq!(read(None, "lastEventId=3-end", reads_events), Ok(Some(Place::End(3))));
+            assert_eq!(
+                read(None, "lastEventId=3-end", reads_events),
+                Ok(Some(Place::End(3)))
+            );
             for query in ["after=", "after_seq=null", "lastEventId=undefined"] {
                 assert_eq!(read(None, query, reads_events), after(0), "{query}");
             }
@@ -249,9 +282,21 @@ mod tests {
     #[test]
     fn what_is_no_place_is_the_beginning_for_readers_of_events_and_refused_to_others() {
         for text in ["x", "-1", "1.5", "1e3", "99999999999999999999999"] {
-            assert_eq!(read(None, &format!("after={text}"), true), Ok(Some(Place::After(0))), "{text}");
-            assert_eq!(read(None, &format!("after={text}"), false), Err("after".into()), "{text}");
-            assert_eq!(read(Some(text), "", false), Err("last-event-id".into()), "{text}");
+            assert_eq!(
+                read(None, &format!("after={text}"), true),
+                Ok(Some(Place::After(0))),
+                "{text}"
+            );
+            assert_eq!(
+                read(None, &format!("after={text}"), false),
+                Err("after".into()),
+                "{text}"
+            );
+            assert_eq!(
+                read(Some(text), "", false),
+                Err("last-event-id".into()),
+                "{text}"
+            );
         }
     }
 }

@@ -6,7 +6,9 @@ use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, EntryId, TeamId, VoteId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::teams::{Action, Choice, EntryKind, ResolutionRequest, Team, VoteRequest, terms};
+use muster_protocol::teams::{
+    Action, Choice, EntryKind, ResolutionRequest, Team, VoteRequest, terms,
+};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -62,10 +64,19 @@ pub struct EntryView {
 /// Creates a team owned by the calling agent.
 #[utoipa::path(post, path = "/api/v1/teams", request_body = NewTeam,
     responses((status = 201, body = Envelope<TeamView>), Refusals))]
-pub async fn create(app: State, caller: Caller, Key(key): Key, Body(new): Body<NewTeam>) -> Handled {
+pub async fn create(
+    app: State,
+    caller: Caller,
+    Key(key): Key,
+    Body(new): Body<NewTeam>,
+) -> Handled {
     let owner = caller.principal.acting_agent()?;
     let members = [new.member_agent_ids, new.members].concat();
-    let team = app.core.teams.create(owner, new.name, &members, key).await?;
+    let team = app
+        .core
+        .teams
+        .create(owner, new.name, &members, key)
+        .await?;
     Answer::created(&team.view())
 }
 
@@ -80,7 +91,11 @@ pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) 
 
 /// Reports `unauthorized` as `not_found`, to hide other callers' teams.
 fn hidden(refusal: muster_protocol::base::error_code::Refusal) -> Refused {
-    if refusal.code == ErrorCode::Unauthorized { ErrorCode::NotFound.into() } else { refusal.into() }
+    if refusal.code == ErrorCode::Unauthorized {
+        ErrorCode::NotFound.into()
+    } else {
+        refusal.into()
+    }
 }
 
 /// Returns a team.
@@ -90,7 +105,14 @@ fn hidden(refusal: muster_protocol::base::error_code::Refusal) -> Refused {
     responses((status = 200, body = Envelope<TeamView>), Refusals))]
 pub async fn show(app: State, caller: Caller, Id(id): Id<TeamId>) -> Handled {
     let agent = caller.principal.acting_agent()?;
-    Answer::ok(&app.core.teams.of_member(id, agent).await.map_err(hidden)?.view())
+    Answer::ok(
+        &app.core
+            .teams
+            .of_member(id, agent)
+            .await
+            .map_err(hidden)?
+            .view(),
+    )
 }
 
 /// Adds a member.
@@ -106,7 +128,13 @@ pub async fn add_member(
     Body(member): Body<NewMember>,
 ) -> Handled {
     let by = caller.principal.acting_agent()?;
-    Answer::ok(&app.core.teams.add(id, by, member.agent_id).await.map_err(hidden)?)
+    Answer::ok(
+        &app.core
+            .teams
+            .add(id, by, member.agent_id)
+            .await
+            .map_err(hidden)?,
+    )
 }
 
 /// Removes a member from a team.
@@ -115,7 +143,11 @@ pub async fn add_member(
 #[utoipa::path(delete, path = "/api/v1/teams/{id}/members/{agent_id}",
     params(("id" = TeamId, Path, description = "The team."), ("agent_id" = AgentId, Path, description = "The member.")),
     responses((status = 200, body = Envelope<TeamView>), Refusals))]
-pub async fn remove_member(app: State, caller: Caller, Pair(id, agent): Pair<TeamId, AgentId>) -> Handled {
+pub async fn remove_member(
+    app: State,
+    caller: Caller,
+    Pair(id, agent): Pair<TeamId, AgentId>,
+) -> Handled {
     let by = caller.principal.acting_agent()?;
     Answer::ok(&app.core.teams.remove(id, by, agent).await.map_err(hidden)?)
 }
@@ -147,7 +179,10 @@ pub async fn open_vote(
     Body(request): Body<VoteRequest>,
 ) -> Handled {
     let (by, environment) = (caller.principal.acting_agent()?, &app.core.environment);
-    let action = Action::OpenVote(VoteId::new(environment.now(), environment.id_entropy()), request);
+    let action = Action::OpenVote(
+        VoteId::new(environment.now(), environment.id_entropy()),
+        request,
+    );
     Answer::created(&app.core.teams.act(id, by, action).await.map_err(hidden)?)
 }
 
@@ -172,7 +207,14 @@ pub async fn cast_ballot(
 ) -> Handled {
     let by = caller.principal.acting_agent()?;
     app.core.teams.of_member(id, by).await.map_err(hidden)?;
-    app.core.teams.act(id, by, Action::Cast(vote, Choice::Words(ballot.option.clone()))).await?;
+    app.core
+        .teams
+        .act(
+            id,
+            by,
+            Action::Cast(vote, Choice::Words(ballot.option.clone())),
+        )
+        .await?;
     Answer::ok(&ballot)
 }
 
@@ -202,9 +244,18 @@ pub async fn entries(
     Params(params): Params<EntryParams>,
 ) -> Handled {
     let agent = caller.principal.acting_agent()?;
-    let page = PageParams { limit: params.limit, cursor: params.cursor }.request(&app)?;
+    let page = PageParams {
+        limit: params.limit,
+        cursor: params.cursor,
+    }
+    .request(&app)?;
     let terms = terms::asked(params.topic.as_deref(), params.q.as_deref());
-    let page = app.core.teams.entries(id, agent, params.kind, terms, page).await.map_err(hidden)?;
+    let page = app
+        .core
+        .teams
+        .entries(id, agent, params.kind, terms, page)
+        .await
+        .map_err(hidden)?;
     Answer::page(&page, |entry| {
         Json::of(&EntryView {
             id: entry.id,
@@ -246,7 +297,10 @@ pub async fn resolve(
 ) -> Handled {
     let by = caller.principal.acting_agent()?;
     app.core.teams.of_member(id, by).await.map_err(hidden)?;
-    let request = ResolutionRequest { escalation_id: entry, decision: body.decision };
+    let request = ResolutionRequest {
+        escalation_id: entry,
+        decision: body.decision,
+    };
     Answer::ok(&app.core.teams.act(id, by, Action::Resolve(request)).await?)
 }
 
@@ -287,7 +341,20 @@ pub async fn reward(
 ) -> Handled {
     let by = caller.principal.acting_agent()?;
     app.core.teams.of_member(id, by).await.map_err(hidden)?;
-    let reference = if body.reference.is_some() { body.reference } else { key_text(&app, &headers)? };
-    let request = RewardRequest { id: entry, amount: body.amount, reference };
-    Answer::ok(&app.core.teams.reward(&app.core.ledger, &app.core.analytics, id, by, request).await?)
+    let reference = if body.reference.is_some() {
+        body.reference
+    } else {
+        key_text(&app, &headers)?
+    };
+    let request = RewardRequest {
+        id: entry,
+        amount: body.amount,
+        reference,
+    };
+    Answer::ok(
+        &app.core
+            .teams
+            .reward(&app.core.ledger, &app.core.analytics, id, by, request)
+            .await?,
+    )
 }

@@ -57,7 +57,8 @@ impl AgentView {
             capabilities: agent.capabilities.clone(),
             pricing_model: agent.pricing_model,
             base_price: agent.base_price,
-            handlers: Some(agent.handlers.clone()).filter(|handlers| *handlers != Handlers::default()),
+            handlers: Some(agent.handlers.clone())
+                .filter(|handlers| *handlers != Handlers::default()),
             public_key: agent.public_key.as_ref().map(PublicKey::to_base64),
             protocol_versions: agent.protocol_versions.clone(),
             metadata: agent.metadata.clone(),
@@ -141,7 +142,11 @@ impl Issued {
             CredentialKind::AgentKey => (None, Some(shown)),
             CredentialKind::UserToken | CredentialKind::Session => (Some(shown), None),
         };
-        Self { token, api_key, credential: credential.into() }
+        Self {
+            token,
+            api_key,
+            credential: credential.into(),
+        }
     }
 }
 
@@ -209,12 +214,18 @@ pub struct Removed {
 /// The protocol version is no longer supported.
 #[derive(utoipa::IntoResponses)]
 #[response(status = 426)]
-#[allow(dead_code, reason = "stands in the OpenAPI document; answers are written by http::answer")]
+#[allow(
+    dead_code,
+    reason = "stands in the OpenAPI document; answers are written by http::answer"
+)]
 pub struct VersionBlocked(Envelope<Json>);
 
 /// Refusals that any endpoint may answer.
 #[derive(utoipa::IntoResponses)]
-#[allow(dead_code, reason = "stands in the OpenAPI document; answers are written by http::answer")]
+#[allow(
+    dead_code,
+    reason = "stands in the OpenAPI document; answers are written by http::answer"
+)]
 pub enum Refusals {
     /// The request is not valid HTTP, UTF-8 or JSON, or is nested too deeply.
     #[response(status = 400)]

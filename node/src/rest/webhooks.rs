@@ -54,14 +54,26 @@ impl WebhookRequest {
         let url = match (self.url, self.callback_url) {
             (Some(url), Some(other)) if url != other => return Err(twice("callback_url", "url")),
             (Some(url), _) | (None, Some(url)) => url,
-            (None, None) => return Err(Refusal::field(ErrorCode::InvalidPayload, "url", "is required")),
+            (None, None) => {
+                return Err(Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    "url",
+                    "is required",
+                ));
+            }
         };
         let events = match (self.events, self.event_types) {
-            (Some(events), Some(other)) if events != other => return Err(twice("event_types", "events")),
+            (Some(events), Some(other)) if events != other => {
+                return Err(twice("event_types", "events"));
+            }
             (Some(events), _) | (None, Some(events)) => events,
             (None, None) => Vec::new(),
         };
-        Ok(NewWebhook { url, events, secret: self.secret })
+        Ok(NewWebhook {
+            url,
+            events,
+            secret: self.secret,
+        })
     }
 }
 
@@ -103,12 +115,24 @@ impl From<&Webhook> for WebhookView {
             callback_url: webhook.url.clone(),
             events: webhook.events.names(),
             event_types: webhook.events.names(),
-            agent_id: if let Owner::Agent(agent) = webhook.owner { Some(agent) } else { None },
-            user_id: if let Owner::User(user) = webhook.owner { Some(user) } else { None },
+            agent_id: if let Owner::Agent(agent) = webhook.owner {
+                Some(agent)
+            } else {
+                None
+            },
+            user_id: if let Owner::User(user) = webhook.owner {
+                Some(user)
+            } else {
+                None
+            },
             made_by: webhook.made_by,
             maker_known: webhook.made_by.is_some(),
             expires_at: webhook.ends_at,
-            status: if webhook.disabled_at.is_some() { "disabled" } else { "active" },
+            status: if webhook.disabled_at.is_some() {
+                "disabled"
+            } else {
+                "active"
+            },
             created_at: webhook.created_at,
             failing_since: webhook.failing_since,
             disabled_at: webhook.disabled_at,
@@ -133,7 +157,10 @@ impl FromRequestParts<Arc<App>> for WebhookAccess {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
         let from = Origin::from_request_parts(parts, app).await?;
-        if app.auth.is_operator(presented_secret(&parts.headers).as_ref(), from.address) {
+        if app
+            .auth
+            .is_operator(presented_secret(&parts.headers).as_ref(), from.address)
+        {
             Operator::from_request_parts(parts, app).await?;
             return Ok(Self(WebhookScope::Everybody));
         }
@@ -152,7 +179,11 @@ impl FromRequestParts<Arc<App>> for WebhookAccess {
 #[utoipa::path(post, path = "/api/v1/webhooks", request_body = WebhookRequest,
     responses((status = 201, body = Envelope<WebhookView>), Refusals))]
 pub async fn create(app: State, caller: Caller, Body(request): Body<WebhookRequest>) -> Handled {
-    let webhook = app.core.webhooks.create(owner(&caller)?, caller.maker, request.read()?).await?;
+    let webhook = app
+        .core
+        .webhooks
+        .create(owner(&caller)?, caller.maker, request.read()?)
+        .await?;
     Answer::created(&WebhookView {
         secret: Some(webhook.secret.clone().into()),
         ..WebhookView::from(&webhook)
@@ -173,14 +204,20 @@ pub async fn list(
 ) -> Handled {
     let limit = page.limit.or(Some(app.config.limits.page_items_max));
     let request = PageParams { limit, ..page }.request(&app)?;
-    Answer::page(&app.core.webhooks.list(whose, request).await?, |webhook| WebhookView::from(webhook))
+    Answer::page(&app.core.webhooks.list(whose, request).await?, |webhook| {
+        WebhookView::from(webhook)
+    })
 }
 
 /// Returns a webhook, without its secret.
 #[utoipa::path(get, path = "/api/v1/webhooks/{id}", params(("id" = WebhookId, Path, description = "The webhook.")),
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
     responses((status = 200, body = Envelope<WebhookView>), Refusals))]
-pub async fn show(app: State, WebhookAccess(whose): WebhookAccess, Id(id): Id<WebhookId>) -> Handled {
+pub async fn show(
+    app: State,
+    WebhookAccess(whose): WebhookAccess,
+    Id(id): Id<WebhookId>,
+) -> Handled {
     Answer::ok(&WebhookView::from(&app.core.webhooks.get(whose, id).await?))
 }
 
@@ -188,7 +225,11 @@ pub async fn show(app: State, WebhookAccess(whose): WebhookAccess, Id(id): Id<We
 #[utoipa::path(delete, path = "/api/v1/webhooks/{id}", params(("id" = WebhookId, Path, description = "The webhook.")),
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
-pub async fn remove(app: State, WebhookAccess(whose): WebhookAccess, Id(id): Id<WebhookId>) -> Handled {
+pub async fn remove(
+    app: State,
+    WebhookAccess(whose): WebhookAccess,
+    Id(id): Id<WebhookId>,
+) -> Handled {
     app.core.webhooks.delete(whose, id).await?;
     Answer::ok(&Removed { removed: true })
 }
@@ -228,9 +269,18 @@ impl From<AttemptEntry> for AttemptView {
     params(("id" = WebhookId, Path, description = "The webhook.")),
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
     responses((status = 200, body = Envelope<Vec<AttemptView>>), Refusals))]
-pub async fn deliveries(app: State, WebhookAccess(whose): WebhookAccess, Id(id): Id<WebhookId>) -> Handled {
+pub async fn deliveries(
+    app: State,
+    WebhookAccess(whose): WebhookAccess,
+    Id(id): Id<WebhookId>,
+) -> Handled {
     let attempts = app.core.webhooks.attempts(whose, id).await?;
-    Answer::ok(&attempts.into_iter().map(AttemptView::from).collect::<Vec<_>>())
+    Answer::ok(
+        &attempts
+            .into_iter()
+            .map(AttemptView::from)
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// A test delivery.
@@ -244,7 +294,11 @@ pub struct Trial {
 #[utoipa::path(post, path = "/api/v1/webhooks/{id}/test", params(("id" = WebhookId, Path, description = "The webhook.")),
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
     responses((status = 202, body = Envelope<Trial>), Refusals))]
-pub async fn test(app: State, WebhookAccess(whose): WebhookAccess, Id(id): Id<WebhookId>) -> Handled {
+pub async fn test(
+    app: State,
+    WebhookAccess(whose): WebhookAccess,
+    Id(id): Id<WebhookId>,
+) -> Handled {
     let delivery_id = app.core.webhooks.test(whose, id).await?;
     Answer::accepted(&Trial { delivery_id })
 }

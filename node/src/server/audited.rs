@@ -30,13 +30,21 @@ const CHANGES: &[(&str, &str, &str)] = &[
     ("DELETE", "admin/users/{id}/tokens/{token}", "revoke token"),
     ("PUT", "admin/agents/{id}/status", "set agent status"),
     ("PUT", "admin/agent-classes/{class}", "assign agent class"),
-    ("DELETE", "admin/agent-classes/{class}", "delete agent class"),
+    (
+        "DELETE",
+        "admin/agent-classes/{class}",
+        "delete agent class",
+    ),
     ("POST", "admin/drills/clock", "move clock"),
     ("POST", "admin/drills/streams/{id}/crash", "crash stream"),
     ("POST", "admin/ledger/credit", "credit account"),
     ("POST", "admin/ledger/debit", "debit account"),
     ("POST", "admin/ledger/fees/withdraw", "withdraw fees"),
-    ("POST", "admin/payment-channels/{id}/resolve", "resolve dispute"),
+    (
+        "POST",
+        "admin/payment-channels/{id}/resolve",
+        "resolve dispute",
+    ),
     ("POST", "ledger/transfer", "transfer money"),
     ("POST", "agents", "create agent"),
     ("POST", "agents/register", "register agent"),
@@ -45,7 +53,11 @@ const CHANGES: &[(&str, &str, &str)] = &[
     ("DELETE", "agents/{id}", "delete agent"),
     ("PUT", "agents/{id}/public_key", "set public key"),
     ("POST", "agents/{id}/credentials", "create agent key"),
-    ("DELETE", "agents/{id}/credentials/{credential}", "revoke agent key"),
+    (
+        "DELETE",
+        "agents/{id}/credentials/{credential}",
+        "revoke agent key",
+    ),
     ("POST", "auth/rotate-key", "rotate key"),
     ("POST", "apps", "create app"),
     ("PATCH", "apps/{id}", "update app"),
@@ -53,7 +65,11 @@ const CHANGES: &[(&str, &str, &str)] = &[
     ("POST", "apps/{id}/keys", "create app key"),
     ("DELETE", "apps/{id}/keys/{key}", "revoke app key"),
     ("PUT", "apps/{id}/namespaces/{prefix}", "set namespace"),
-    ("DELETE", "apps/{id}/namespaces/{prefix}", "delete namespace"),
+    (
+        "DELETE",
+        "apps/{id}/namespaces/{prefix}",
+        "delete namespace",
+    ),
     ("POST", "blocks", "block agent"),
     ("DELETE", "blocks/{id}", "unblock agent"),
     ("POST", "webhooks", "create webhook"),
@@ -75,8 +91,16 @@ const CHANGES: &[(&str, &str, &str)] = &[
 /// The names in these routes may identify a person, so they are not logged.
 const PERSONAL: [&str; 3] = ["/conversations/", "/external-clients/", "/peers/"];
 /// The only fields of a request's body that are logged.
-const DETAILS: [&str; 8] =
-    ["status", "paused", "running", "amount", "agent_id", "user_id", "from_agent_id", "to_agent_id"];
+const DETAILS: [&str; 8] = [
+    "status",
+    "paused",
+    "running",
+    "amount",
+    "agent_id",
+    "user_id",
+    "from_agent_id",
+    "to_agent_id",
+];
 const VALUE_CHARS_MAX: usize = 200;
 /// A larger body is not parsed for its details.
 const BODY_BYTES_MAX: usize = 16 * 1024;
@@ -84,7 +108,10 @@ const BODY_BYTES_MAX: usize = 16 * 1024;
 /// The name of the administrative change that a request to this route makes, if any.
 pub(super) fn action_of(method: &Method, route: &str) -> Option<&'static str> {
     let route = route.strip_prefix("/api/v1/").unwrap_or(route);
-    CHANGES.iter().find(|change| change.1 == route && change.0 == method.as_str()).map(|change| change.2)
+    CHANGES
+        .iter()
+        .find(|change| change.1 == route && change.0 == method.as_str())
+        .map(|change| change.2)
 }
 
 /// A change whose request has not been handled yet.
@@ -103,12 +130,22 @@ impl Audited {
     ) -> Result<Box<Self>, Refusal> {
         let actor = actor_of(app, request).await?;
         // All ids have the same form.
-        let id_in =
-            |header: &str| request.headers().get(header)?.to_str().ok()?.trim().parse::<AgentId>().ok();
+        let id_in = |header: &str| {
+            request
+                .headers()
+                .get(header)?
+                .to_str()
+                .ok()?
+                .trim()
+                .parse::<AgentId>()
+                .ok()
+        };
         let change = Change {
             action,
             id: last_parameter(route, request.uri().path()),
-            on_behalf_of: id_in("x-agent-id").or_else(|| id_in("x-user-id")).map(|id| id.to_string()),
+            on_behalf_of: id_in("x-agent-id")
+                .or_else(|| id_in("x-user-id"))
+                .map(|id| id.to_string()),
             details: details_of(request.body()),
             ..Change::default()
         };
@@ -119,7 +156,11 @@ impl Audited {
     pub(super) fn finish(&mut self, response: &Response<Body>) {
         let status = response.status();
         if status == StatusCode::CREATED {
-            let data = response.extensions().get::<Answer>().map(Answer::data).unwrap_or_default();
+            let data = response
+                .extensions()
+                .get::<Answer>()
+                .map(Answer::data)
+                .unwrap_or_default();
             self.change.created = created_id(&data);
         }
         self.change.is_uncertain = status.is_server_error();
@@ -130,33 +171,52 @@ impl Audited {
 }
 
 async fn actor_of(app: &App, request: &Request<Bytes>) -> Result<Actor, Refusal> {
-    let from = request.extensions().get::<Origin>().ok_or(ErrorCode::Internal)?.address;
+    let from = request
+        .extensions()
+        .get::<Origin>()
+        .ok_or(ErrorCode::Internal)?
+        .address;
     let secret = presented_secret(request.headers());
-    let (role, id, credential) = if let Some(caller) = request.extensions().get::<Arc<EndUserCaller>>() {
-        ("end_user", Some(caller.user.identity.app.to_string()), None)
-    } else if app.auth.is_operator(secret.as_ref(), from) {
-        ("operator", None, None)
-    } else if let Some(backend) = Box::pin(Backend::shown(app, request.headers())).await? {
-        let key = &backend.known.key;
-        ("app", Some(key.app.to_string()), Some(key.name()))
-    } else if let Some(credential) = Box::pin(app.auth.known(secret.as_ref(), from)).await? {
-        let (role, id) = match credential.owner {
-            Owner::Agent(agent) => ("agent", agent.to_string()),
-            Owner::User(user) => ("user", user.to_string()),
+    let (role, id, credential) =
+        if let Some(caller) = request.extensions().get::<Arc<EndUserCaller>>() {
+            ("end_user", Some(caller.user.identity.app.to_string()), None)
+        } else if app.auth.is_operator(secret.as_ref(), from) {
+            ("operator", None, None)
+        } else if let Some(backend) = Box::pin(Backend::shown(app, request.headers())).await? {
+            let key = &backend.known.key;
+            ("app", Some(key.app.to_string()), Some(key.name()))
+        } else if let Some(credential) = Box::pin(app.auth.known(secret.as_ref(), from)).await? {
+            let (role, id) = match credential.owner {
+                Owner::Agent(agent) => ("agent", agent.to_string()),
+                Owner::User(user) => ("user", user.to_string()),
+            };
+            (role, Some(id), Some(credential.maker().to_string()))
+        } else {
+            ("anonymous", None, None)
         };
-        (role, Some(id), Some(credential.maker().to_string()))
-    } else {
-        ("anonymous", None, None)
-    };
-    Ok(Actor { role, id, credential, address: Some(from) })
+    Ok(Actor {
+        role,
+        id,
+        credential,
+        address: Some(from),
+    })
 }
 
 fn last_parameter(route: &str, path: &str) -> Option<String> {
     if PERSONAL.into_iter().any(|part| route.contains(part)) {
         return None;
     }
-    let (_, value) = route.rsplit('/').zip(path.rsplit('/')).find(|(segment, _)| segment.starts_with('{'))?;
-    Some(percent_decode_str(value).decode_utf8_lossy().chars().take(VALUE_CHARS_MAX).collect())
+    let (_, value) = route
+        .rsplit('/')
+        .zip(path.rsplit('/'))
+        .find(|(segment, _)| segment.starts_with('{'))?;
+    Some(
+        percent_decode_str(value)
+            .decode_utf8_lossy()
+            .chars()
+            .take(VALUE_CHARS_MAX)
+            .collect(),
+    )
 }
 
 fn details_of(body: &[u8]) -> Option<String> {
@@ -164,8 +224,9 @@ fn details_of(body: &[u8]) -> Option<String> {
         return None;
     }
     let mut fields: Map<String, Value> = serde_json::from_slice(body).ok()?;
-    fields
-        .retain(|name, value| DETAILS.contains(&name.as_str()) && value.to_string().len() <= VALUE_CHARS_MAX);
+    fields.retain(|name, value| {
+        DETAILS.contains(&name.as_str()) && value.to_string().len() <= VALUE_CHARS_MAX
+    });
     (!fields.is_empty()).then(|| Value::Object(fields).to_string())
 }
 
@@ -179,7 +240,11 @@ mod tests {
     fn every_listed_route_exists() {
         let document = crate::rest::document(&Limits::default());
         for (method, route, _) in CHANGES {
-            let prefix = if route.starts_with('/') { "" } else { "/api/v1/" };
+            let prefix = if route.starts_with('/') {
+                ""
+            } else {
+                "/api/v1/"
+            };
             let operation = &document["paths"][format!("{prefix}{route}")][method.to_lowercase()];
             assert!(operation.is_object(), "{method} {route}");
         }

@@ -11,8 +11,18 @@ use crate::http::{longpoll, upgrade};
 use crate::{console, doors, hosted, mcp, rest};
 
 pub(super) fn routes(app: &Arc<App>) -> Routes {
-    let doors = [phoenix, rest::routes, doors::routes, hosted::routes, console::routes];
-    doors.into_iter().fold(mcp::routes(Routes::default(), app), |routes, door| door(routes))
+    let doors = [
+        phoenix,
+        rest::routes,
+        doors::routes,
+        hosted::routes,
+        console::routes,
+    ];
+    doors
+        .into_iter()
+        .fold(mcp::routes(Routes::default(), app), |routes, door| {
+            door(routes)
+        })
 }
 
 fn phoenix(mut routes: Routes) -> Routes {
@@ -20,7 +30,13 @@ fn phoenix(mut routes: Routes) -> Routes {
     let poll = |mount| move |app, request, peer| longpoll::handle(app, request, mount, peer);
     for &mount in Mount::ALL {
         routes = routes
-            .area("longpoll", Needs { duration: Duration::Long, ..Needs::SOCKET })
+            .area(
+                "longpoll",
+                Needs {
+                    duration: Duration::Long,
+                    ..Needs::SOCKET
+                },
+            )
             .raw(&format!("{}/longpoll", mount.path()), poll(mount))
             .area("websocket", Needs::SOCKET)
             .raw(&format!("{}/websocket", mount.path()), socket(mount));
@@ -36,8 +52,14 @@ mod tests {
     fn each_mount_has_both_transports_and_only_the_users_has_a_bare_path() {
         let routes = phoenix(Routes::default()).by_path;
         for mount in Mount::ALL {
-            assert_eq!(routes[&format!("{}/websocket", mount.path())].name, "websocket");
-            assert_eq!(routes[&format!("{}/longpoll", mount.path())].name, "longpoll");
+            assert_eq!(
+                routes[&format!("{}/websocket", mount.path())].name,
+                "websocket"
+            );
+            assert_eq!(
+                routes[&format!("{}/longpoll", mount.path())].name,
+                "longpoll"
+            );
         }
         assert_eq!(routes["/user_socket"].name, "websocket");
         assert_eq!(routes.len(), 2 * Mount::ALL.len() + 1);

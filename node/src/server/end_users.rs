@@ -31,11 +31,18 @@ pub async fn admit(
         return Ok(None);
     }
     // An `EventSource` cannot set headers.
-    let may_be_in_query =
-        needs.form == Form::EventStream && head.uri.query().is_some_and(|query| query.contains("token="));
-    let in_query = may_be_in_query.then(|| read_query::<InQuery>(&head.uri).ok()).flatten();
+    let may_be_in_query = needs.form == Form::EventStream
+        && head
+            .uri
+            .query()
+            .is_some_and(|query| query.contains("token="));
+    let in_query = may_be_in_query
+        .then(|| read_query::<InQuery>(&head.uri).ok())
+        .flatten();
     let shown = shown_bearer(&head.headers).or(in_query.as_ref().map(|query| query.token.as_str()));
-    let Some(token) = shown.and_then(EndUserToken::parse).filter(|_| !head.headers.contains_key("x-api-key"))
+    let Some(token) = shown
+        .and_then(EndUserToken::parse)
+        .filter(|_| !head.headers.contains_key("x-api-key"))
     else {
         return Ok(None);
     };
@@ -46,9 +53,14 @@ pub async fn admit(
             Err(Refusal::saying(ErrorCode::Forbidden, "this endpoint does not accept end users' tokens. Call the endpoint from your backend instead"))
         });
     }
-    let caller = caller.inspect_err(|_| app.auth.tell(from, None, "the end user's token is not valid"))?;
+    let caller = caller.inspect_err(|_| {
+        app.auth
+            .tell(from, None, "the end user's token is not valid")
+    })?;
     let tenant = caller.principal.tenant;
-    let request = app.admission.end_user_request(tenant, caller.user.settings.requests())?;
+    let request = app
+        .admission
+        .end_user_request(tenant, caller.user.settings.requests())?;
     head.extensions.insert(Arc::new(caller));
     Ok(Some((tenant, request)))
 }

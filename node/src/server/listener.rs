@@ -43,9 +43,13 @@ pub async fn serve(
         };
         let from = address.ip();
         let counted = Some(from).filter(|from| !app.trusted_proxies.contains(from.to_canonical()));
-        let refused = counted.filter(|from| !app.may_connect(*from)).map(|_| "rate");
-        let place = match (refused, places.take(counted.filter(|from| app.is_limited(*from)).map(limit_key)))
-        {
+        let refused = counted
+            .filter(|from| !app.may_connect(*from))
+            .map(|_| "rate");
+        let place = match (
+            refused,
+            places.take(counted.filter(|from| app.is_limited(*from)).map(limit_key)),
+        ) {
             (None, Some(place)) => Arc::new(place),
             (reason, _) => {
                 count_refusal(&app, reason.unwrap_or("full"));
@@ -54,21 +58,43 @@ pub async fn serve(
         };
         let is_spare = place.is_spare;
         let open = Arc::new(OpenConnection::new(app.clone(), counted));
-        let cut = Arc::new(ConnectionAbort::new(app.core.metrics.readers_stalled.clone()));
-        let peer =
-            Peer { address: from, place, open, cut: cut.clone(), small_bodies: SmallBodies::default() };
-        let handler = Arc::new(Accepted { front: front.clone(), peer });
-        let mut serving = Connection { handler, cut, stop: stop.clone() }.serve(stream, tls.clone());
+        let cut = Arc::new(ConnectionAbort::new(
+            app.core.metrics.readers_stalled.clone(),
+        ));
+        let peer = Peer {
+            address: from,
+            place,
+            open,
+            cut: cut.clone(),
+            small_bodies: SmallBodies::default(),
+        };
+        let handler = Arc::new(Accepted {
+            front: front.clone(),
+            peer,
+        });
+        let mut serving = Connection {
+            handler,
+            cut,
+            stop: stop.clone(),
+        }
+        .serve(stream, tls.clone());
         if is_spare {
             count_refusal(&app, "full");
-            serving = Box::pin(async { tokio::time::timeout(PROBE_WITHIN, serving).await.unwrap_or(()) });
+            serving = Box::pin(async {
+                tokio::time::timeout(PROBE_WITHIN, serving)
+                    .await
+                    .unwrap_or(())
+            });
         }
         connections.spawn(serving);
     }
 }
 
 fn count_refusal(app: &App, reason: &'static str) {
-    app.metrics.connections_refused.get_or_create(&[("reason", reason)]).inc();
+    app.metrics
+        .connections_refused
+        .get_or_create(&[("reason", reason)])
+        .inc();
 }
 
 struct Accepted {
@@ -81,8 +107,19 @@ impl Handler for Accepted {
         &self.front.app.config.limits
     }
 
-    fn answer(self: Arc<Self>, request: Request<Incoming>, cut: Arc<ConnectionAbort>) -> ResponseFuture {
-        router::serve(self.front.clone(), request, Peer { cut, ..self.peer.clone() })
+    fn answer(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        cut: Arc<ConnectionAbort>,
+    ) -> ResponseFuture {
+        router::serve(
+            self.front.clone(),
+            request,
+            Peer {
+                cut,
+                ..self.peer.clone()
+            },
+        )
     }
 
     fn note_failed_handshake(&self) {

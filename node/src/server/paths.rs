@@ -5,7 +5,9 @@ use http::uri::PathAndQuery;
 
 /// Slashes matter in hosted agents' paths, which their code parses, and in namespaces: `room/` is not `room`.
 fn means_its_slashes(path: &str) -> bool {
-    let prefix = path.strip_prefix("/api/v1/apps/").and_then(|rest| rest.split_once("/namespaces/"));
+    let prefix = path
+        .strip_prefix("/api/v1/apps/")
+        .and_then(|rest| rest.split_once("/namespaces/"));
     crate::hosted::serves(path) || prefix.is_some_and(|(_, prefix)| !prefix.is_empty())
 }
 
@@ -49,8 +51,14 @@ mod tests {
             ("/ready/", "/ready"),
             ("/ready//?quiet=1/", "/ready?quiet=1/"),
             ("/api/v1//tasks/", "/api/v1/tasks"),
-            ("/api/v1/agents/did%3Aweb%3Aa%2F%2Fb/", "/api/v1/agents/did%3Aweb%3Aa%2F%2Fb"),
-            ("/socket//websocket?vsn=2.0.0", "/socket/websocket?vsn=2.0.0"),
+            (
+                "/api/v1/agents/did%3Aweb%3Aa%2F%2Fb/",
+                "/api/v1/agents/did%3Aweb%3Aa%2F%2Fb",
+            ),
+            (
+                "/socket//websocket?vsn=2.0.0",
+                "/socket/websocket?vsn=2.0.0",
+            ),
             ("https://muster.example/mcp/", "https://muster.example/mcp"),
             ("*", "*"),
         ] {

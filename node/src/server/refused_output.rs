@@ -31,8 +31,16 @@ impl Output {
             needs::Output::OfTask => Some(task?),
             needs::Output::OfAnyClaim => None,
         };
-        let agent = headers.get("x-agent-id").and_then(|agent| agent.to_str().ok()).map(str::to_owned);
-        Some(Box::new(Self { task, secret: presented_secret(headers)?, agent, from }))
+        let agent = headers
+            .get("x-agent-id")
+            .and_then(|agent| agent.to_str().ok())
+            .map(str::to_owned);
+        Some(Box::new(Self {
+            task,
+            secret: presented_secret(headers)?,
+            agent,
+            from,
+        }))
     }
 
     pub async fn note_refusal(&self, app: &App, refusal: &Refusal) {
@@ -40,7 +48,10 @@ impl Output {
         if !refusal.is_of_content() || self.task.is_none() && !is_unread {
             return;
         }
-        let Ok(principal) = app.auth.principal(Some(&self.secret), self.agent.as_deref(), self.from).await
+        let Ok(principal) = app
+            .auth
+            .principal(Some(&self.secret), self.agent.as_deref(), self.from)
+            .await
         else {
             return;
         };

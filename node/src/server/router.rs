@@ -59,24 +59,43 @@ pub struct Front {
 static RECORD_FIELDS: LazyLock<RecordFields> =
     LazyLock::new(|| record_fields(&rest::document(&Limits::default())));
 
-static NO_ROUTE: Route = Route { name: Cow::Borrowed("none"), needs: Needs::PLAIN, raw: None };
+static NO_ROUTE: Route = Route {
+    name: Cow::Borrowed("none"),
+    needs: Needs::PLAIN,
+    raw: None,
+};
 
 impl Front {
     /// Fails if two paths differ only in the names of their parameters.
     pub fn new(app: Arc<App>) -> Result<Arc<Self>, matchit::InsertError> {
-        let Routes { router, by_path, .. } = doors::routes(&app);
+        let Routes {
+            router, by_path, ..
+        } = doors::routes(&app);
         // Bodies were read within their route's limit.
-        let router = router.with_state(app.clone()).layer(DefaultBodyLimit::disable());
+        let router = router
+            .with_state(app.clone())
+            .layer(DefaultBodyLimit::disable());
         let mut routes = matchit::Router::new();
-        by_path.into_iter().try_for_each(|(path, route)| routes.insert(path, route))?;
+        by_path
+            .into_iter()
+            .try_for_each(|(path, route)| routes.insert(path, route))?;
         // The table lasts as long as the process, so handlers and metrics can borrow from it.
-        Ok(Arc::new(Self { app, router, routes: Box::leak(Box::new(routes)) }))
+        Ok(Arc::new(Self {
+            app,
+            router,
+            routes: Box::leak(Box::new(routes)),
+        }))
     }
 
     /// A path's route, and its `{id}` for routes that know it to be a task's.
     fn find(&self, path: &str) -> (&'static Route, Option<TaskId>) {
-        let Ok(found) = self.routes.at(path) else { return (&NO_ROUTE, None) };
-        (found.value, found.params.get("id").and_then(|id| id.parse().ok()))
+        let Ok(found) = self.routes.at(path) else {
+            return (&NO_ROUTE, None);
+        };
+        (
+            found.value,
+            found.params.get("id").and_then(|id| id.parse().ok()),
+        )
     }
 
     async fn handle(&self, route: &Route, mut request: Request<Bytes>) -> Response<Body> {
@@ -98,7 +117,9 @@ impl Front {
             answer.compare(&sent, &unread);
             if is_get {
                 answer.filter(&sent, |name| {
-                    RECORD_FIELDS.get(&*route.name).is_some_and(|fields| fields.contains(name))
+                    RECORD_FIELDS
+                        .get(&*route.name)
+                        .is_some_and(|fields| fields.contains(name))
                 });
             }
         }
@@ -110,17 +131,24 @@ pub fn serve(front: Arc<Front>, request: Request<Incoming>, peer: Peer) -> Respo
     Box::pin(with_request_id(front, request, peer).map(Ok))
 }
 
-async fn with_request_id(front: Arc<Front>, mut request: Request<Incoming>, peer: Peer) -> Response<Body> {
+async fn with_request_id(
+    front: Arc<Front>,
+    mut request: Request<Incoming>,
+    peer: Peer,
+) -> Response<Body> {
     paths::tidy(request.uri_mut());
     if let Some(uri) = realtime::caller::with_whole_names(request.uri()) {
         *request.uri_mut() = uri;
     }
     let id: RequestId = front.app.core.environment.random();
     let request_id = hex(&id);
-    let trace =
-        request.headers().get("traceparent").and_then(|value| TraceParent::parse(value.to_str().ok()?));
-    let mut response =
-        Span::Request(id, trace).instrument(dispatch(&front, request, peer, &request_id)).await;
+    let trace = request
+        .headers()
+        .get("traceparent")
+        .and_then(|value| TraceParent::parse(value.to_str().ok()?));
+    let mut response = Span::Request(id, trace)
+        .instrument(dispatch(&front, request, peer, &request_id))
+        .await;
     if let Ok(value) = HeaderValue::try_from(request_id) {
         // Hosted code may have set this header itself.
         response.headers_mut().entry(REQUEST_ID).or_insert(value);
@@ -143,7 +171,8 @@ async fn dispatch(
     let has_lines = needs.body == BodyLimit::PerLine;
     let draining_status = draining_status(request.headers()).filter(|_| !has_lines);
     let may_be_unread = has_lines
-        || matches!(needs.body, BodyLimit::Raw | BodyLimit::WithFiles) && !incoming::is_small(request.body());
+        || matches!(needs.body, BodyLimit::Raw | BodyLimit::WithFiles)
+            && !incoming::is_small(request.body());
     let open = peer.open.clone();
     let waits = needs.duration_of(request.uri()) == needs::Duration::Long;
     let mut response = if peer.place.is_spare && !needs.is_probe {
@@ -152,7 +181,11 @@ async fn dispatch(
         let methods = HeaderValue::from_static("GET, POST, PUT, PATCH, DELETE, OPTIONS");
         let mut response = preflight(request.headers(), StatusCode::NO_CONTENT, methods);
         if hosted::serves(request.uri().path()) {
-            allow_credentials(&app.origins, request_origin.as_ref(), response.headers_mut());
+            allow_credentials(
+                &app.origins,
+                request_origin.as_ref(),
+                response.headers_mut(),
+            );
         }
         response
     } else if let Some(handler) = raw {
@@ -168,20 +201,41 @@ async fn dispatch(
     if may_be_unread && !response.status().is_success() {
         response = incoming::closing(response);
     }
-    allow_origin(&app.origins, request_origin.as_ref(), response.headers_mut());
+    allow_origin(
+        &app.origins,
+        request_origin.as_ref(),
+        response.headers_mut(),
+    );
     let status = response.status().as_u16();
-    match response.extensions().get::<Refusal>().map(|refusal| refusal.code) {
+    match response
+        .extensions()
+        .get::<Refusal>()
+        .map(|refusal| refusal.code)
+    {
         // The cause may have been logged for a whole batch, without this request's id.
         Some(ErrorCode::Internal | ErrorCode::StoreUnavailable) => {
             tracing::info!(method, route = %name, status, "failed")
         }
         _ => tracing::debug!(method, route = %name, status, "answered"),
     }
-    app.metrics.requests.get_or_create(&RequestLabels { method, route: name, status }).inc();
+    app.metrics
+        .requests
+        .get_or_create(&RequestLabels {
+            method,
+            route: name,
+            status,
+        })
+        .inc();
     if !waits && response.extensions().get::<Waited>().is_none() {
         // Polls are excluded: their duration is idle time, not latency.
-        let took_ms = app.core.environment.monotonic_ms().saturating_sub(started_ms);
-        app.metrics.request_seconds.observe(Duration::from_millis(took_ms).as_secs_f64());
+        let took_ms = app
+            .core
+            .environment
+            .monotonic_ms()
+            .saturating_sub(started_ms);
+        app.metrics
+            .request_seconds
+            .observe(Duration::from_millis(took_ms).as_secs_f64());
     }
     if let Some(status) = draining_status.filter(|_| app.core.is_draining())
         && response.status() == StatusCode::SERVICE_UNAVAILABLE
@@ -210,7 +264,10 @@ fn draining_status(headers: &HeaderMap) -> Option<StatusCode> {
 /// Nonstandard methods get no label of their own, which bounds cardinality.
 fn method_label(method: &Method) -> &'static str {
     let known = ["GET", "POST", "PUT", "DELETE", "OPTIONS", "HEAD", "PATCH"];
-    known.into_iter().find(|name| *name == method.as_str()).unwrap_or("other")
+    known
+        .into_iter()
+        .find(|name| *name == method.as_str())
+        .unwrap_or("other")
 }
 
 async fn answer(
@@ -225,10 +282,13 @@ async fn answer(
     let needs = &route.needs;
     let opens_stream = needs.opens_event_stream(request.method(), request.headers());
     let is_resuming = opens_stream && stream_events::is_resuming(request.uri(), request.headers());
-    let shortcut =
-        needs.shortcut.filter(|_| request.method() == Method::POST && request.uri().query().is_none());
+    let shortcut = needs
+        .shortcut
+        .filter(|_| request.method() == Method::POST && request.uri().query().is_none());
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
-    let output = needs.output.and_then(|output| Output::of(output, request.headers(), task, address));
+    let output = needs
+        .output
+        .and_then(|output| Output::of(output, request.headers(), task, address));
     let render = |answer: Answer| answer.render(request_id, app.core.environment.now());
     let mut response = match prepare(app, needs, request, &peer, address).await {
         Err(refusal) => incoming::closing(render(Answer::refused(refusal))),
@@ -236,15 +296,28 @@ async fn answer(
             let of_end_user = admitted.of_end_user.take();
             let allowance = origin.allowance.clone();
             let handled = match shortcut.zip(task) {
-                Some((shortcut, task)) => contained(shortcut(app, &request, &origin, task)).await.map(render),
-                None => Box::pin(in_a_task(front, route, request, origin, admitted, request_id)).await,
+                Some((shortcut, task)) => contained(shortcut(app, &request, &origin, task))
+                    .await
+                    .map(render),
+                None => {
+                    Box::pin(in_a_task(
+                        front, route, request, origin, admitted, request_id,
+                    ))
+                    .await
+                }
             };
             let mut response = handled.unwrap_or_else(|refusal| render(Answer::refused(refusal)));
             if let Some((limit, remaining)) = allowance.get() {
-                response.headers_mut().insert(RATE_LIMIT, HeaderValue::from(*limit));
-                response.headers_mut().insert(RATE_REMAINING, HeaderValue::from(*remaining));
+                response
+                    .headers_mut()
+                    .insert(RATE_LIMIT, HeaderValue::from(*limit));
+                response
+                    .headers_mut()
+                    .insert(RATE_REMAINING, HeaderValue::from(*remaining));
             }
-            of_end_user.into_iter().fold(response, |response, request| request.attach(response))
+            of_end_user
+                .into_iter()
+                .fold(response, |response, request| request.attach(response))
         }
     };
     if let Some((output, refusal)) = output.zip(response.extensions().get::<Refusal>()) {
@@ -259,7 +332,11 @@ async fn answer(
     if opens_stream {
         stream_events::refusal_as_event(app, &mut response, is_resuming);
     }
-    if needs.form == Form::Realtime { in_its_form(response) } else { response }
+    if needs.form == Form::Realtime {
+        in_its_form(response)
+    } else {
+        response
+    }
 }
 
 const RATE_LIMIT: HeaderName = HeaderName::from_static("x-ratelimit-limit");
@@ -273,7 +350,12 @@ async fn in_a_task(
     route: &'static Route,
     mut request: Request<Bytes>,
     origin: Origin,
-    Admitted { tenant, request: in_flight, body, .. }: Admitted,
+    Admitted {
+        tenant,
+        request: in_flight,
+        body,
+        ..
+    }: Admitted,
     request_id: &str,
 ) -> Result<Response<Body>, Refusal> {
     let admission = &front.app.admission;
@@ -281,7 +363,11 @@ async fn in_a_task(
     let now_ms = front.app.core.environment.monotonic_ms();
     let needs = &route.needs;
     let permit = if needs.duration_of(request.uri()) == needs::Duration::Short {
-        Some(admission.store_permit(tenant, written_bytes, now_ms).await?)
+        Some(
+            admission
+                .store_permit(tenant, written_bytes, now_ms)
+                .await?,
+        )
     } else {
         None
     };
@@ -300,9 +386,15 @@ async fn in_a_task(
             Ok(response) => in_envelope(app, response, &id, needs.form),
             Err(refusal) => Answer::refused(refusal).render(&id, app.core.environment.now()),
         };
-        (Box::pin(rest::idempotency::once(app, request, &id, run)).await, permit)
+        (
+            Box::pin(rest::idempotency::once(app, request, &id, run)).await,
+            permit,
+        )
     };
-    let handled = front.app.handlers.spawn(Span::current().instrument(handling));
+    let handled = front
+        .app
+        .handlers
+        .spawn(Span::current().instrument(handling));
     // The permit is kept until the answer is counted, which bounds the answers that wait for that.
     let (response, _permit) = handled.await.map_err(|_panicked| ErrorCode::Internal)?;
     Ok(admission.answer(tenant, response).await)
@@ -328,7 +420,9 @@ async fn prepare(
     if !names_its_host(&head) {
         return Err(ErrorCode::MalformedRequest.into());
     }
-    let (tenant, of_end_user) = end_users::admit(app, needs, &mut head, address).await?.unzip();
+    let (tenant, of_end_user) = end_users::admit(app, needs, &mut head, address)
+        .await?
+        .unzip();
     let tenant = match tenant {
         Some(tenant) => tenant,
         None => tenants::of_request(app, needs, &head, address, !incoming::is_small(&body)).await,
@@ -337,22 +431,44 @@ async fn prepare(
         head.extensions.insert(Handover::new(body));
         (Bytes::new(), None)
     } else if is_left_to_handler(app, needs, &head, &body) {
-        head.extensions.insert(RawBody::new(body, app.core.environment.clone()));
+        head.extensions
+            .insert(RawBody::new(body, app.core.environment.clone()));
         (Bytes::new(), None)
     } else if needs.body == BodyLimit::AsSent {
-        Box::pin(incoming::read_as_sent(app, body, &peer.small_bodies, tenant)).await?
+        Box::pin(incoming::read_as_sent(
+            app,
+            body,
+            &peer.small_bodies,
+            tenant,
+        ))
+        .await?
     } else {
         incoming::read(app, &mut head, body, &peer.small_bodies, tenant, needs.body).await?
     };
     // After the body, so that slow senders hold none.
     let request = app.admission.requests.take(tenant, 1).await?;
-    let admitted = Admitted { tenant, request, body: share, of_end_user };
+    let admitted = Admitted {
+        tenant,
+        request,
+        body: share,
+        of_end_user,
+    };
     let is_proxied = app.trusted_proxies.contains(peer.address.to_canonical());
-    let origin = Origin { address, is_proxied, allowance: Arc::default(), cut: peer.cut.clone() };
+    let origin = Origin {
+        address,
+        is_proxied,
+        allowance: Arc::default(),
+        cut: peer.cut.clone(),
+    };
     Ok((Request::from_parts(head, body), origin, admitted))
 }
 
-fn is_left_to_handler(app: &App, needs: &Needs, head: &http::request::Parts, body: &Incoming) -> bool {
+fn is_left_to_handler(
+    app: &App,
+    needs: &Needs,
+    head: &http::request::Parts,
+    body: &Incoming,
+) -> bool {
     let is_too_large = body.size_hint().lower() > app.config.limits.http_body_bytes_max as u64;
     needs.body == BodyLimit::Raw
         || needs.body == BodyLimit::WithFiles && is_too_large && !claims_packing(&head.headers)
@@ -364,13 +480,20 @@ fn names_its_host(head: &http::request::Parts) -> bool {
 }
 
 /// Wraps a response in the envelope, including responses that no handler produced.
-fn in_envelope(app: &App, mut response: Response<Body>, request_id: &str, form: Form) -> Response<Body> {
+fn in_envelope(
+    app: &App,
+    mut response: Response<Body>,
+    request_id: &str,
+    form: Form,
+) -> Response<Body> {
     let now = app.core.environment.now();
     if let Some(answer) = response.extensions_mut().remove::<Answer>() {
         return answer.render(request_id, now);
     }
     let code = match response.status() {
-        _ if form == Form::Own || response.extensions().get::<OwnForm>().is_some() => return response,
+        _ if form == Form::Own || response.extensions().get::<OwnForm>().is_some() => {
+            return response;
+        }
         StatusCode::NOT_FOUND => ErrorCode::RouteNotFound,
         StatusCode::METHOD_NOT_ALLOWED => ErrorCode::MethodNotAllowed,
         status if status.is_client_error() => ErrorCode::MalformedRequest,

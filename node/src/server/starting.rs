@@ -73,8 +73,17 @@ impl StartupListener {
         let (opened, front) = watch::channel(None);
         let (limits, environment) = (Arc::new(limits.clone()), Arc::new(environment.clone()));
         let tls = tls.as_ref().map(over_http1_alone);
-        let startup = StartupState { front, tls, limits, environment, stop };
-        Self { opened, accepting: runtime::spawn(accept(socket, startup, connections)) }
+        let startup = StartupState {
+            front,
+            tls,
+            limits,
+            environment,
+            stop,
+        };
+        Self {
+            opened,
+            accepting: runtime::spawn(accept(socket, startup, connections)),
+        }
     }
 
     /// Releases waiting requests and returns the listener. Fails if the accept task panicked.
@@ -94,7 +103,9 @@ async fn accept(socket: Listener, startup: StartupState, connections: TaskTracke
             _ = opened.changed() => return socket,
             accepted = socket.accept() => accepted,
         };
-        let Some(place) = places.take(None) else { continue };
+        let Some(place) = places.take(None) else {
+            continue;
+        };
         let handler = Arc::new(Caller {
             startup: startup.clone(),
             address: address.ip(),
@@ -102,7 +113,11 @@ async fn accept(socket: Listener, startup: StartupState, connections: TaskTracke
             open: OnceLock::new(),
         });
         let cut = Arc::new(ConnectionAbort::new(Counter::default()));
-        let connection = Connection { handler, cut, stop: startup.stop.clone() };
+        let connection = Connection {
+            handler,
+            cut,
+            stop: startup.stop.clone(),
+        };
         connections.spawn(connection.serve(stream, startup.tls.clone()));
     }
 }
@@ -112,25 +127,43 @@ impl Handler for Caller {
         &self.startup.limits
     }
 
-    fn answer(self: Arc<Self>, request: Request<Incoming>, cut: Arc<ConnectionAbort>) -> ResponseFuture {
+    fn answer(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        cut: Arc<ConnectionAbort>,
+    ) -> ResponseFuture {
         Box::pin(async move {
-            let StartupState { front, limits, environment, .. } = &self.startup;
+            let StartupState {
+                front,
+                limits,
+                environment,
+                ..
+            } = &self.startup;
             let mut front = front.clone();
             let is_open = front.borrow().is_some();
             if !is_open && let Some(answer) = of_probe(request.uri().path()) {
                 return Ok(answer.render(&hex(&environment.random::<12>()), environment.now()));
             }
             let timeout = Duration::from_millis(limits.store_call_timeout_ms);
-            let opened = match tokio::time::timeout(timeout, front.wait_for(Option::is_some)).await {
+            let opened = match tokio::time::timeout(timeout, front.wait_for(Option::is_some)).await
+            {
                 Ok(Ok(front)) => front.clone(),
                 _ => None,
             };
             // Startup failed, or took too long.
             let front = opened.ok_or(Unanswered)?;
-            let open =
-                self.open.get_or_init(|| Arc::new(OpenConnection::new(front.app.clone(), None))).clone();
+            let open = self
+                .open
+                .get_or_init(|| Arc::new(OpenConnection::new(front.app.clone(), None)))
+                .clone();
             let (address, place) = (self.address, self.place.clone());
-            let peer = Peer { address, place, open, cut, small_bodies: SmallBodies::default() };
+            let peer = Peer {
+                address,
+                place,
+                open,
+                cut,
+                small_bodies: SmallBodies::default(),
+            };
             router::serve(front, request, peer).await
         })
     }

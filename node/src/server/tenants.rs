@@ -11,7 +11,13 @@ use crate::http::needs::{Credential, Needs};
 use crate::rest::realtime::caller::Backend;
 
 /// A credential that this node has not seen counts as its address, unless the request `is_large` and so worth a lookup.
-pub async fn of_request(app: &App, needs: &Needs, head: &Parts, from: IpAddr, is_large: bool) -> Tenant {
+pub async fn of_request(
+    app: &App,
+    needs: &Needs,
+    head: &Parts,
+    from: IpAddr,
+    is_large: bool,
+) -> Tenant {
     if needs.credential == Credential::AppKey
         && let Ok(Some(backend)) = Box::pin(Backend::shown(app, &head.headers)).await
     {

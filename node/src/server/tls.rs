@@ -36,9 +36,12 @@ impl ResolvesServerCert for CurrentCertificate {
 
 fn load(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>, String> {
     let chain = certificates(certificate)?;
-    let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| format!("{}: {error}", key.display()))?;
+    let secret =
+        PrivateKeyDer::from_pem_file(key).map_err(|error| format!("{}: {error}", key.display()))?;
     let certified = CertifiedKey::from_der(chain, secret, &provider());
-    certified.map(Arc::new).map_err(|error| format!("{}: {error}", certificate.display()))
+    certified
+        .map(Arc::new)
+        .map_err(|error| format!("{}: {error}", certificate.display()))
 }
 
 /// Loads the certificate and key, if TLS is configured. Fails if a file is unreadable or the two do not match.
@@ -48,7 +51,9 @@ pub fn acceptor(config: &HttpConfig) -> Result<Option<TlsAcceptor>, ConfigError>
     };
     let (certificate, key) = (certificate.clone(), key.clone());
     let files = vec![certificate.clone(), key.clone()];
-    let current = Reloading::new("the HTTP certificate", files, move || load(&certificate, &key));
+    let current = Reloading::new("the HTTP certificate", files, move || {
+        load(&certificate, &key)
+    });
     let mut server = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| ConfigError(error.to_string()))?

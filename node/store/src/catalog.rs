@@ -162,5 +162,8 @@ pub const TABLES: &[Table] = &[
 
 /// Each table's name with each of its rules, in the order of erasure.
 pub fn erasure_rules() -> impl Iterator<Item = (&'static str, &'static Erased)> {
-    TABLES.iter().rev().flat_map(|table| table.erased.iter().map(|rule| (table.name, rule)))
+    TABLES
+        .iter()
+        .rev()
+        .flat_map(|table| table.erased.iter().map(|rule| (table.name, rule)))
 }

@@ -27,7 +27,10 @@ pub struct Damage {
 
 impl Damage {
     pub(crate) const fn of(table: &'static str, task: TaskId) -> Self {
-        Self { task: Some(task), table }
+        Self {
+            task: Some(task),
+            table,
+        }
     }
 
     pub(crate) const fn somewhere_in(table: &'static str) -> Self {
@@ -54,5 +57,6 @@ impl fmt::Display for Damage {
 
 /// Whether these bytes can be passed on as JSON.
 pub(crate) fn is_json(bytes: &[u8]) -> bool {
-    std::str::from_utf8(bytes).is_ok_and(|text| serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok())
+    std::str::from_utf8(bytes)
+        .is_ok_and(|text| serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok())
 }

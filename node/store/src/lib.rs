@@ -84,9 +84,17 @@ impl SqlStore {
     ///
     /// # Errors
     /// As for [`Self::embedded`].
-    pub fn embedded_with(folder: &Path, limits: &Limits, allow_readable: bool) -> StoreResult<Self> {
+    pub fn embedded_with(
+        folder: &Path,
+        limits: &Limits,
+        allow_readable: bool,
+    ) -> StoreResult<Self> {
         let database = sqlite::Database::open(folder, limits, allow_readable, begin_streaming)?;
-        Ok(Self::new(sqlite::READERS, Database::Embedded(database), limits))
+        Ok(Self::new(
+            sqlite::READERS,
+            Database::Embedded(database),
+            limits,
+        ))
     }
 
     /// Connects to the cluster's shared PostgreSQL database and migrates it. `tls_ca` names a PEM file with the
@@ -94,14 +102,29 @@ impl SqlStore {
     ///
     /// Fails if the settings are invalid, the database is unreachable or read-only, or its schema is too new.
     pub async fn postgres(url: &str, tls_ca: Option<&Path>, limits: &Limits) -> StoreResult<Self> {
-        Self::postgres_with(&postgres::Settings { url, tls_ca, ..postgres::Settings::default() }, limits)
-            .await
+        Self::postgres_with(
+            &postgres::Settings {
+                url,
+                tls_ca,
+                ..postgres::Settings::default()
+            },
+            limits,
+        )
+        .await
     }
 
     /// Like [`Self::postgres`], with all settings.
-    pub async fn postgres_with(settings: &postgres::Settings<'_>, limits: &Limits) -> StoreResult<Self> {
-        let database = Box::pin(postgres::Database::open(settings, limits, begin_streaming)).await?;
-        Ok(Self::new(database.readers(), Database::Postgres(Box::new(database)), limits))
+    pub async fn postgres_with(
+        settings: &postgres::Settings<'_>,
+        limits: &Limits,
+    ) -> StoreResult<Self> {
+        let database =
+            Box::pin(postgres::Database::open(settings, limits, begin_streaming)).await?;
+        Ok(Self::new(
+            database.readers(),
+            Database::Postgres(Box::new(database)),
+            limits,
+        ))
     }
 
     fn new(readers: usize, database: Database, limits: &Limits) -> Self {
@@ -126,7 +149,8 @@ impl SqlStore {
 
     /// Whether the store has no user, agent or money yet.
     pub async fn is_empty(&self) -> StoreResult<bool> {
-        self.read(transaction!(|sql| copy::is_empty(sql).await)).await
+        self.read(transaction!(|sql| copy::is_empty(sql).await))
+            .await
     }
 
     fn has_filter_indexes(&self) -> bool {
@@ -144,7 +168,9 @@ impl SqlStore {
     fn read_shared<T>(&self, run: Transaction<T>) -> Typed<'_, T> {
         Typed::new(match &self.database {
             Database::Embedded(database) => database.read(run.statements),
-            Database::Postgres(database) => Box::pin(database.shared_reads.call(None, run.statements)),
+            Database::Postgres(database) => {
+                Box::pin(database.shared_reads.call(None, run.statements))
+            }
         })
     }
 
@@ -160,7 +186,8 @@ impl SqlStore {
 
     fn read_with<'a>(&'a self, permits: &'a Semaphore, statements: Statements) -> Execution<'a> {
         Box::pin(async move {
-            let waiting = metrics::pool_wait(tokio::time::timeout(self.permit_timeout, permits.acquire()));
+            let waiting =
+                metrics::pool_wait(tokio::time::timeout(self.permit_timeout, permits.acquire()));
             let _permit = waiting.await.map_err(|_| {
                 StoreError::Unavailable("too many slow queries are running. Retry later".into())
             })?;
@@ -180,7 +207,9 @@ impl SqlStore {
 
     /// Like `write_settled`, for a small change of a stream's row. On PostgreSQL, such writes share a transaction.
     fn write_stream<T>(&self, task: TaskId, run: Transaction<T>) -> Typed<'_, T> {
-        let Database::Postgres(database) = &self.database else { return self.write_settled(task, run) };
+        let Database::Postgres(database) = &self.database else {
+            return self.write_settled(task, run);
+        };
         let statements = run.statements;
         Typed::new(Box::pin(async move {
             database.appends.settle(task).await?;
@@ -212,7 +241,8 @@ impl Database {
 #[async_trait]
 impl Store for SqlStore {
     async fn count_agents(&self) -> StoreResult<u64> {
-        self.read(transaction!(|sql| agents::count(sql).await)).await
+        self.read(transaction!(|sql| agents::count(sql).await))
+            .await
     }
 
     async fn check(&self, now: Timestamp) -> StoreResult<()> {
@@ -220,15 +250,26 @@ impl Store for SqlStore {
         if let Database::Embedded(_) = self.database {
             return check.await;
         }
-        let late = |_| Err(StoreError::Unavailable("the database is not responding".into()));
-        tokio::time::timeout(CHECK_TIMEOUT, check).await.unwrap_or_else(late)
+        let late = |_| {
+            Err(StoreError::Unavailable(
+                "the database is not responding".into(),
+            ))
+        };
+        tokio::time::timeout(CHECK_TIMEOUT, check)
+            .await
+            .unwrap_or_else(late)
     }
 
     async fn next_deadline(&self) -> StoreResult<Option<Timestamp>> {
-        self.read(transaction!(|sql| deadlines::next(sql).await)).await
+        self.read(transaction!(|sql| deadlines::next(sql).await))
+            .await
     }
 
-    async fn is_feature_blocked(&self, feature: Feature, is_single_node: bool) -> StoreResult<bool> {
+    async fn is_feature_blocked(
+        &self,
+        feature: Feature,
+        is_single_node: bool,
+    ) -> StoreResult<bool> {
         let (was_finalized, is_shared) = match &self.database {
             Database::Embedded(database) => (database.was_finalized, false),
             Database::Postgres(database) => (database.was_finalized, !is_single_node),
@@ -236,7 +277,9 @@ impl Store for SqlStore {
         if !was_finalized {
             let format = postgres::clocks::first_format_with(feature);
             if self
-                .read(transaction!(|sql| migrations::rollback::is_possible_before(sql, format).await))
+                .read(transaction!(|sql| {
+                    migrations::rollback::is_possible_before(sql, format).await
+                }))
                 .await?
             {
                 return Ok(true);
@@ -245,8 +288,12 @@ impl Store for SqlStore {
         if !is_shared {
             return Ok(false);
         }
-        let query = format!("SELECT 1 WHERE {}", postgres::clocks::any_node_without(feature));
-        self.read(transaction!(|sql| sql.exists(&query, &[]).await)).await
+        let query = format!(
+            "SELECT 1 WHERE {}",
+            postgres::clocks::any_node_without(feature)
+        );
+        self.read(transaction!(|sql| sql.exists(&query, &[]).await))
+            .await
     }
 
     async fn clean_up(&self) -> StoreResult<()> {

@@ -11,5 +11,14 @@ pub fn read(row: &mut Row<'_>) -> Result<StoredState, Failure> {
     let (task, number, base) = (row.take()?, row.take()?, row.take()?);
     let (checksum, delta): (u32, _) = (row.take()?, row.cell()?.bytes());
     let is_intact = crc32fast::hash(delta) == checksum;
-    Ok(StoredState { task, number, base, delta: if is_intact { delta.to_vec() } else { Vec::new() } })
+    Ok(StoredState {
+        task,
+        number,
+        base,
+        delta: if is_intact {
+            delta.to_vec()
+        } else {
+            Vec::new()
+        },
+    })
 }

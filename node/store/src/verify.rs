@@ -21,9 +21,15 @@ type Found = BTreeSet<Damage>;
 type Document = (&'static str, &'static str, &'static str, fn(&[u8]) -> bool);
 
 const DOCUMENTS: [Document; 20] = [
-    ("tasks", "queue", "id", |bytes| serde_json::from_slice::<QueueRecord>(bytes).is_ok()),
-    ("work", "state", "id", |bytes| serde_json::from_slice::<Work>(bytes).is_ok()),
-    ("conversations", "open_turns", "last_turn", |ids| serde_json::from_slice::<Vec<TaskId>>(ids).is_ok()),
+    ("tasks", "queue", "id", |bytes| {
+        serde_json::from_slice::<QueueRecord>(bytes).is_ok()
+    }),
+    ("work", "state", "id", |bytes| {
+        serde_json::from_slice::<Work>(bytes).is_ok()
+    }),
+    ("conversations", "open_turns", "last_turn", |ids| {
+        serde_json::from_slice::<Vec<TaskId>>(ids).is_ok()
+    }),
     ("conversations", "metadata", "last_turn", is_json),
     ("turn_parts", "parts", "task", is_json),
     ("server_parts", "part", "task", is_json),
@@ -85,8 +91,11 @@ pub async fn verify(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
             }
             Ok(())
         };
-        sql.scan(&format!("SELECT {task}, {column} FROM {table} WHERE {column} IS NOT NULL"), &mut visit)
-            .await?;
+        sql.scan(
+            &format!("SELECT {task}, {column} FROM {table} WHERE {column} IS NOT NULL"),
+            &mut visit,
+        )
+        .await?;
     }
     Box::pin(turn_states(sql, found)).await?;
     Box::pin(other_documents(sql, found)).await
@@ -104,7 +113,14 @@ async fn turn_states(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
         Ok(())
     };
     let has_base = "EXISTS (SELECT 1 FROM turn_states b WHERE b.task = s.base AND b.name = s.name)";
-    sql.scan(&format!("SELECT {}, {has_base} FROM turn_states s", state_rows::COLUMNS), &mut visit).await
+    sql.scan(
+        &format!(
+            "SELECT {}, {has_base} FROM turn_states s",
+            state_rows::COLUMNS
+        ),
+        &mut visit,
+    )
+    .await
 }
 
 async fn other_documents(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
@@ -118,42 +134,75 @@ async fn other_documents(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure
             }
             Ok(())
         };
-        sql.scan(&format!("SELECT {column} FROM {table} WHERE {column} IS NOT NULL"), &mut visit).await?;
+        sql.scan(
+            &format!("SELECT {column} FROM {table} WHERE {column} IS NOT NULL"),
+            &mut visit,
+        )
+        .await?;
     }
     Ok(())
 }
 
 async fn has_column(sql: &Sql<'_>, table: &str, column: &str) -> Result<bool, Failure> {
-    Ok(sql.columns(table).await?.iter().any(|(name, _)| name == column))
+    Ok(sql
+        .columns(table)
+        .await?
+        .iter()
+        .any(|(name, _)| name == column))
 }
 
 async fn tails(sql: &Sql<'_>, found: &mut Found) -> Result<(), Failure> {
-    for task in sql.many("SELECT task FROM streams WHERE journal IS NOT NULL", &[], |row| row.take()).await? {
+    for task in sql
+        .many(
+            "SELECT task FROM streams WHERE journal IS NOT NULL",
+            &[],
+            |row| row.take(),
+        )
+        .await?
+    {
         found.extend(Log::open(sql, task).await?.damage_in_tail());
     }
     Ok(())
 }
 
-async fn packed_chunks(sql: &Sql<'_>, coverage: &mut Coverage, found: &mut Found) -> Result<(), Failure> {
+async fn packed_chunks(
+    sql: &Sql<'_>,
+    coverage: &mut Coverage,
+    found: &mut Found,
+) -> Result<(), Failure> {
     let mut visit = |row: &mut Row<'_>| -> Result<(), Failure> {
         let task = row.take()?;
-        let Segment { first_seq, last_seq, chunks } = Segment::read(row)?;
+        let Segment {
+            first_seq,
+            last_seq,
+            chunks,
+        } = Segment::read(row)?;
         let keys: (Option<Vec<u8>>, Vec<u8>) = (row.take()?, row.take()?);
         coverage.add(task, first_seq, last_seq);
         let is_intact = |chunks: Vec<Chunk>| {
-            segments::key_columns(&chunks) == keys && !chunks.iter().any(|chunk| Chunk::is_lost(&chunk.body))
+            segments::key_columns(&chunks) == keys
+                && !chunks.iter().any(|chunk| Chunk::is_lost(&chunk.body))
         };
         if !chunks.is_ok_and(is_intact) {
             found.insert(Damage::of("stream_segments", task));
         }
         Ok(())
     };
-    let query = "SELECT task, first_seq, last_seq, data, highest_key, key_hashes FROM stream_segments";
+    let query =
+        "SELECT task, first_seq, last_seq, data, highest_key, key_hashes FROM stream_segments";
     sql.scan(query, &mut visit).await
 }
 
-async fn single_chunks(sql: &Sql<'_>, coverage: &mut Coverage, found: &mut Found) -> Result<(), Failure> {
-    let checksum = if has_column(sql, "chunks", "checksum").await? { "checksum" } else { "NULL::bigint" };
+async fn single_chunks(
+    sql: &Sql<'_>,
+    coverage: &mut Coverage,
+    found: &mut Found,
+) -> Result<(), Failure> {
+    let checksum = if has_column(sql, "chunks", "checksum").await? {
+        "checksum"
+    } else {
+        "NULL::bigint"
+    };
     let mut visit = |row: &mut Row<'_>| -> Result<(), Failure> {
         let (task, chunk) = rows::decode(row)?;
         coverage.add(task, chunk.seq, chunk.seq);
@@ -162,7 +211,14 @@ async fn single_chunks(sql: &Sql<'_>, coverage: &mut Coverage, found: &mut Found
         }
         Ok(())
     };
-    sql.scan(&format!("SELECT {} FROM chunks", rows::COLUMNS.replace("checksum", checksum)), &mut visit).await
+    sql.scan(
+        &format!(
+            "SELECT {} FROM chunks",
+            rows::COLUMNS.replace("checksum", checksum)
+        ),
+        &mut visit,
+    )
+    .await
 }
 
 /// The seqs that each stream's row counts, and how many of them no segment or row has shown yet.
@@ -179,18 +235,32 @@ impl Coverage {
     async fn read(sql: &Sql<'_>) -> Result<Self, Failure> {
         let mut streams = HashMap::new();
         let mut visit = |row: &mut Row<'_>| -> Result<(), Failure> {
-            let (task, first_seq, last_seq): (TaskId, u64, u64) = (row.take()?, row.take()?, row.take()?);
-            streams.insert(task, Counted { first_seq, last_seq, missing: last_seq + 1 - first_seq });
+            let (task, first_seq, last_seq): (TaskId, u64, u64) =
+                (row.take()?, row.take()?, row.take()?);
+            streams.insert(
+                task,
+                Counted {
+                    first_seq,
+                    last_seq,
+                    missing: last_seq + 1 - first_seq,
+                },
+            );
             Ok(())
         };
-        sql.scan("SELECT task, first_seq, last_seq FROM streams WHERE first_seq <= last_seq", &mut visit)
-            .await?;
+        sql.scan(
+            "SELECT task, first_seq, last_seq FROM streams WHERE first_seq <= last_seq",
+            &mut visit,
+        )
+        .await?;
         Ok(Self(streams))
     }
 
     fn add(&mut self, task: TaskId, first_seq: u64, last_seq: u64) {
-        let Some(stream) = self.0.get_mut(&task) else { return };
-        let count = (last_seq.min(stream.last_seq) + 1).saturating_sub(first_seq.max(stream.first_seq));
+        let Some(stream) = self.0.get_mut(&task) else {
+            return;
+        };
+        let count =
+            (last_seq.min(stream.last_seq) + 1).saturating_sub(first_seq.max(stream.first_seq));
         stream.missing = stream.missing.saturating_sub(count);
     }
 

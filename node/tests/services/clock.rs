@@ -27,7 +27,9 @@ impl TestClock {
 
 impl Clock for TestClock {
     fn now(&self) -> Timestamp {
-        Timestamp::from_unix_ms(START_UNIX_MS + self.advanced_ms.load(Ordering::Relaxed).cast_signed())
+        Timestamp::from_unix_ms(
+            START_UNIX_MS + self.advanced_ms.load(Ordering::Relaxed).cast_signed(),
+        )
     }
 
     fn monotonic_us(&self) -> u64 {

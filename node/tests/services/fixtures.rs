@@ -8,12 +8,15 @@ use muster_actors::ports::cluster::Cluster;
 use muster_actors::ports::store::{FigureStore, Store};
 use muster_actors::services::Core;
 use muster_actors::settings::{
-    ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings, TaskSettings,
+    ConversationSettings, FigureSettings, LedgerSettings, QueueSettings, StreamSettings,
+    TaskSettings,
 };
 use muster_actors::streams::ack::Ack;
 use muster_node::outbound::webhook::WebhookClient;
 use muster_platform::system_clock;
-use muster_protocol::agents::account::{Credential, CredentialKind, Owner, Principal, Scopes, SecretHash};
+use muster_protocol::agents::account::{
+    Credential, CredentialKind, Owner, Principal, Scopes, SecretHash,
+};
 use muster_protocol::agents::agent::{Agent, Registration};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, CredentialId, TaskId};
@@ -62,8 +65,9 @@ pub async fn add_agent(store: &dyn Store, n: u8, at: Timestamp) -> Agent {
         r#"{{"name":"Agent {n}","did":"did:x:{n}","capabilities":["code"],"pricing_model":"fixed","base_price":"1"}}"#
     );
     let registration: Registration = serde_json::from_str(&json).unwrap();
-    let agent: Agent =
-        registration.into_agent(AgentId::new(at, [n; 10]), None, at, &Limits::default()).unwrap();
+    let agent: Agent = registration
+        .into_agent(AgentId::new(at, [n; 10]), None, at, &Limits::default())
+        .unwrap();
     let key = Credential {
         id: CredentialId::new(at, [n; 10]),
         kind: CredentialKind::AgentKey,
@@ -76,7 +80,10 @@ pub async fn add_agent(store: &dyn Store, n: u8, at: Timestamp) -> Agent {
         expires_at: None,
         revoked_at: None,
     };
-    store.create_agent(agent.clone(), key, SecretHash::of(&format!("{n}")), 9).await.unwrap();
+    store
+        .create_agent(agent.clone(), key, SecretHash::of(&format!("{n}")), 9)
+        .await
+        .unwrap();
     agent
 }
 
@@ -95,9 +102,17 @@ pub fn principal(agent: &Agent) -> Principal {
     }
 }
 
-pub async fn emit(core: &Core, principal: &Principal, task: TaskId, text: &str) -> Result<u64, Refusal> {
-    let chunk: ChunkRequest = serde_json::from_value(serde_json::json!({ "content": text })).unwrap();
+pub async fn emit(
+    core: &Core,
+    principal: &Principal,
+    task: TaskId,
+    text: &str,
+) -> Result<u64, Refusal> {
+    let chunk: ChunkRequest =
+        serde_json::from_value(serde_json::json!({ "content": text })).unwrap();
     let (ack, answer) = Ack::request(0);
-    core.streams.emit(principal, task, chunk, Some(text), ack).await;
+    core.streams
+        .emit(principal, task, chunk, Some(text), ack)
+        .await;
     answer.await.unwrap()
 }

@@ -10,23 +10,41 @@ use crate::test_node::{TestNode, parse};
 
 /// Returns how long the worker is told to wait.
 async fn report(node: &TestNode, task: TaskId, report: Value) -> i64 {
-    node.core.usage.report(node.provider.id, node.provider.owner, task, parse(&report)).await.unwrap().wait_ms
+    node.core
+        .usage
+        .report(node.provider.id, node.provider.owner, task, parse(&report))
+        .await
+        .unwrap()
+        .wait_ms
 }
 
 /// Submits and claims a task of an organisation, and has it ask for one request.
 async fn acquire(node: &TestNode, org: &str) -> (TaskId, i64) {
     let task = node.submit(json!({ "tags": { "org": org } })).await;
     node.claim().await.unwrap();
-    (task, report(node, task, json!({ "id": "a", "acquire": true, "amounts": { "requests": 1 } })).await)
+    (
+        task,
+        report(
+            node,
+            task,
+            json!({ "id": "a", "acquire": true, "amounts": { "requests": 1 } }),
+        )
+        .await,
+    )
 }
 
 #[tokio::test]
 async fn a_request_waits_neither_for_cancelled_tasks_nor_for_all_those_of_another_organisation() {
     for is_fair in [false, true] {
         let node = TestNode::start().await;
-        node.set_rule("provider", json!({ "use": { "requests": 1 }, "every_ms": 5_000 })).await;
+        node.set_rule(
+            "provider",
+            json!({ "use": { "requests": 1 }, "every_ms": 5_000 }),
+        )
+        .await;
         if is_fair {
-            node.set_rule("turns", json!({ "per": "org", "fair": true })).await;
+            node.set_rule("turns", json!({ "per": "org", "fair": true }))
+                .await;
         }
         let mut waiting = Vec::new();
         for _ in 0..8 {
@@ -43,7 +61,8 @@ async fn a_request_waits_neither_for_cancelled_tasks_nor_for_all_those_of_anothe
 #[tokio::test]
 async fn organisations_take_turns_although_another_rule_has_a_limit_for_each_user() {
     TestNode::on_both_stores(async |node| {
-        node.set_rule("turns", json!({ "per": "org", "fair": true })).await;
+        node.set_rule("turns", json!({ "per": "org", "fair": true }))
+            .await;
         node.set_rule("capacity", json!({ "running": 1 })).await;
         node.set_rule(
             "daily",
@@ -53,7 +72,8 @@ async fn organisations_take_turns_although_another_rule_has_a_limit_for_each_use
         node.submit(json!({})).await;
         let mut claim = node.claim().await.unwrap();
         for (org, user) in (0..10).map(|user| ("a", user)).chain([("b", 10); 3]) {
-            node.submit(json!({ "tags": { "org": org }, "external_client": user.to_string() })).await;
+            node.submit(json!({ "tags": { "org": org }, "external_client": user.to_string() }))
+                .await;
         }
         let mut order = String::new();
         for _ in 0..8 {
@@ -71,9 +91,20 @@ async fn organisations_take_turns_although_another_rule_has_a_limit_for_each_use
 async fn a_rule_whose_period_is_changed_counts_what_was_used_in_the_new_period() {
     let node = TestNode::start().await;
     let used_in = async |days: u64| {
-        node.set_rule("budget", json!({ "use": { "cost": 100 }, "every_ms": days * DAY, "then": "fail" }))
-            .await;
-        json!(node.core.rules.get(node.owner, "budget", None).await.unwrap().in_use.used)["cost"]
+        node.set_rule(
+            "budget",
+            json!({ "use": { "cost": 100 }, "every_ms": days * DAY, "then": "fail" }),
+        )
+        .await;
+        json!(
+            node.core
+                .rules
+                .get(node.owner, "budget", None)
+                .await
+                .unwrap()
+                .in_use
+                .used
+        )["cost"]
             .as_str()
             .unwrap()
             .parse::<f64>()
@@ -94,18 +125,48 @@ async fn a_rule_whose_period_is_changed_counts_what_was_used_in_the_new_period()
 async fn another_owners_worker_spends_no_budget_after_it_has_released_the_task() {
     let node = TestNode::start().await;
     let stranger = add_agent(&*node.store, 7, node.core.environment.now()).await;
-    let task = node.submit(json!({ "audience": "anybody", "budget": { "cost": 1 } })).await;
+    let task = node
+        .submit(json!({ "audience": "anybody", "budget": { "cost": 1 } }))
+        .await;
     let calls = &node.queues().calls;
-    calls.apply(task, Event::Claim(Worker { agent: stranger.id, socket: None }, None)).await.unwrap();
     calls
-        .call(stranger.id.into(), task, Some(1), Act::Release { delay_ms: None, message: None })
+        .apply(
+            task,
+            Event::Claim(
+                Worker {
+                    agent: stranger.id,
+                    socket: None,
+                },
+                None,
+            ),
+        )
+        .await
+        .unwrap();
+    calls
+        .call(
+            stranger.id.into(),
+            task,
+            Some(1),
+            Act::Release {
+                delay_ms: None,
+                message: None,
+            },
+        )
         .await
         .unwrap();
     node.core
         .usage
-        .report(stranger.id, stranger.owner, task, parse(&json!({ "id": "late", "amounts": { "cost": 5 } })))
+        .report(
+            stranger.id,
+            stranger.owner,
+            task,
+            parse(&json!({ "id": "late", "amounts": { "cost": 5 } })),
+        )
         .await
         .unwrap();
     node.claim().await.unwrap();
-    assert_eq!(report(&node, task, json!({ "id": "step", "acquire": true })).await, 0);
+    assert_eq!(
+        report(&node, task, json!({ "id": "step", "acquire": true })).await,
+        0
+    );
 }

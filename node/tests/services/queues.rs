@@ -27,11 +27,16 @@ struct Worker {
 
 impl Worker {
     async fn next(&mut self) -> WorkerEvent {
-        tokio::time::timeout(Duration::from_secs(30), self.events.recv()).await.unwrap().unwrap()
+        tokio::time::timeout(Duration::from_secs(30), self.events.recv())
+            .await
+            .unwrap()
+            .unwrap()
     }
 
     async fn assigned(&mut self) -> TaskId {
-        let WorkerEvent::Assigned(job) = self.next().await else { panic!("a claim was revoked") };
+        let WorkerEvent::Assigned(job) = self.next().await else {
+            panic!("a claim was revoked")
+        };
         job.id
     }
 
@@ -39,12 +44,21 @@ impl Worker {
         let (handle, events) = node.queues().workers.register(node.provider.id);
         handle.set_slots(slots, handle.source(WorkFilter::default()).await.unwrap());
         // Answered once the batch with the first scan is over.
-        node.queues().calls.apply(TaskId::from_bytes([0; 16]), Event::Tick).await.unwrap_err();
+        node.queues()
+            .calls
+            .apply(TaskId::from_bytes([0; 16]), Event::Tick)
+            .await
+            .unwrap_err();
         Self { handle, events }
     }
 
     async fn complete(&self, node: &TestNode, task: TaskId) -> Result<(), ErrorCode> {
-        let call = node.queues().calls.call(self.handle.caller(), task, Some(1), Act::Complete(Json::null()));
+        let call = node.queues().calls.call(
+            self.handle.caller(),
+            task,
+            Some(1),
+            Act::Complete(Json::null()),
+        );
         call.await.map(drop).map_err(|refusal| refusal.code)
     }
 }
@@ -61,9 +75,18 @@ async fn a_free_worker_has_a_task_by_the_time_that_its_client_is_answered() {
     let node = TestNode::start().await;
     let mut worker = Worker::connect(&node, 1).await;
     let task = node.try_submit(json!({})).await.unwrap();
-    assert_eq!(task.status, TaskStatus::Pending, "the client sees it as it was created");
-    assert!(matches!(worker.events.try_recv(), Ok(WorkerEvent::Assigned(job)) if job.id == task.id));
-    assert_eq!(node.store.task(task.id).await.unwrap().provider, node.provider.id);
+    assert_eq!(
+        task.status,
+        TaskStatus::Pending,
+        "the client sees it as it was created"
+    );
+    assert!(
+        matches!(worker.events.try_recv(), Ok(WorkerEvent::Assigned(job)) if job.id == task.id)
+    );
+    assert_eq!(
+        node.store.task(task.id).await.unwrap().provider,
+        node.provider.id
+    );
 }
 
 #[tokio::test]
@@ -82,7 +105,10 @@ async fn a_refused_task_does_not_fail_those_beside_it() {
             .map(|price| node.try_submit(json!({ "audience": "anybody", "price": price }))),
     )
     .await;
-    let codes: Vec<_> = answers.into_iter().map(|answer| answer.err().map(|refusal| refusal.code)).collect();
+    let codes: Vec<_> = answers
+        .into_iter()
+        .map(|answer| answer.err().map(|refusal| refusal.code))
+        .collect();
     assert_eq!(codes, [None, Some(ErrorCode::InsufficientBalance), None]);
 }
 
@@ -105,10 +131,21 @@ async fn a_cancellation_revokes_the_claim_and_ends_the_unopened_stream() {
     node.submit(json!({})).await;
     let task = worker.assigned().await;
     node.cancel(task).await;
-    assert!(matches!(worker.next().await, WorkerEvent::Revoked(_, 1, Reason::Cancelled)));
-    assert_eq!(worker.complete(&node, task).await, Err(ErrorCode::TaskNotActive));
+    assert!(matches!(
+        worker.next().await,
+        WorkerEvent::Revoked(_, 1, Reason::Cancelled)
+    ));
     assert_eq!(
-        node.core.streams.read(task, None, 1_000).await.unwrap().ending,
+        worker.complete(&node, task).await,
+        Err(ErrorCode::TaskNotActive)
+    );
+    assert_eq!(
+        node.core
+            .streams
+            .read(task, None, 1_000)
+            .await
+            .unwrap()
+            .ending,
         Some(Ending::cancelled(None))
     );
 }
@@ -121,7 +158,15 @@ async fn a_worker_that_reconnects_keeps_its_claim() {
     let task = lost.assigned().await;
     drop(lost);
     let back = Worker::connect(&node, 0).await;
-    assert_eq!(back.handle.hold(&[ClaimRef { task_id: task, attempt: Some(1) }]).await, Ok(Vec::new()));
+    assert_eq!(
+        back.handle
+            .hold(&[ClaimRef {
+                task_id: task,
+                attempt: Some(1)
+            }])
+            .await,
+        Ok(Vec::new())
+    );
     assert_eq!(back.complete(&node, task).await, Ok(()));
 }
 
@@ -133,7 +178,11 @@ async fn a_stream_that_began_in_memory_goes_on_from_the_store_after_a_crash() {
     let task = worker.assigned().await;
     let provider = principal(&node.provider);
     assert_eq!(emit(&node.core, &provider, task, "a").await, Ok(1));
-    assert_eq!(node.store.stream_head(task, 0, 0).await.unwrap().epoch, 0, "it needed no claim");
+    assert_eq!(
+        node.store.stream_head(task, 0, 0).await.unwrap().epoch,
+        0,
+        "it needed no claim"
+    );
     crash_stream(&node, task).await;
     assert_eq!(emit(&node.core, &provider, task, "b").await, Ok(2));
     assert_eq!(worker.complete(&node, task).await, Ok(()));
@@ -143,7 +192,12 @@ async fn a_stream_that_began_in_memory_goes_on_from_the_store_after_a_crash() {
 }
 
 fn from_the_start(reader: &Principal) -> ReaderOptions {
-    ReaderOptions { who: reader.into(), after: Some(0), reads_parts: false, generation: None }
+    ReaderOptions {
+        who: reader.into(),
+        after: Some(0),
+        reads_parts: false,
+        generation: None,
+    }
 }
 
 #[tokio::test]
@@ -154,15 +208,32 @@ async fn a_followed_stream_yields_each_chunk_once_across_a_crash() {
     let task = worker.assigned().await;
     let provider = principal(&node.provider);
     assert_eq!(emit(&node.core, &provider, task, "a").await, Ok(1));
-    let events = node.core.streams.follow(from_the_start(&provider), task).await.unwrap();
+    let events = node
+        .core
+        .streams
+        .follow(from_the_start(&provider), task)
+        .await
+        .unwrap();
     let mut events = events.flat_map(futures_util::stream::iter).boxed();
-    assert!(matches!(events.next().await, Some(StreamEvent::Joined { after: 0, .. })));
-    assert!(matches!(events.next().await, Some(StreamEvent::Chunk { seq: 1, .. })));
+    assert!(matches!(
+        events.next().await,
+        Some(StreamEvent::Joined { after: 0, .. })
+    ));
+    assert!(matches!(
+        events.next().await,
+        Some(StreamEvent::Chunk { seq: 1, .. })
+    ));
     crash_stream(&node, task).await;
     assert_eq!(emit(&node.core, &provider, task, "b").await, Ok(2));
-    assert!(matches!(events.next().await, Some(StreamEvent::Chunk { seq: 2, .. })));
+    assert!(matches!(
+        events.next().await,
+        Some(StreamEvent::Chunk { seq: 2, .. })
+    ));
     assert_eq!(worker.complete(&node, task).await, Ok(()));
-    assert!(matches!(events.next().await, Some(StreamEvent::Ended { last_seq: 2, .. })));
+    assert!(matches!(
+        events.next().await,
+        Some(StreamEvent::Ended { last_seq: 2, .. })
+    ));
     assert_eq!(events.next().await, None);
 }
 
@@ -174,6 +245,11 @@ async fn a_stranger_who_follows_a_stream_gets_no_event() {
     let task = worker.assigned().await;
     let mut stranger = principal(&node.provider);
     stranger.agent = Some(muster_protocol::base::ids::AgentId::from_bytes([7; 16]));
-    let events = node.core.streams.follow(from_the_start(&stranger), task).await.unwrap();
+    let events = node
+        .core
+        .streams
+        .follow(from_the_start(&stranger), task)
+        .await
+        .unwrap();
     assert_eq!(events.boxed().next().await, None);
 }

@@ -17,12 +17,24 @@ use crate::test_node::{TestNode, parse};
 
 async fn notify(node: &TestNode, task: TaskId, name: &str) -> Result<TaskId, Refusal> {
     let event = NewEvent::sent(name.into(), None, None, &node.core.limits)?;
-    Ok(Box::pin(node.core.tasks.events.send(&node.task(task).await, event)).await?.task_id)
+    Ok(
+        Box::pin(node.core.tasks.events.send(&node.task(task).await, event))
+            .await?
+            .task_id,
+    )
 }
 
 async fn event_names(node: &TestNode, task: TaskId) -> Vec<String> {
-    let filter = EventFilter { name: None, after: 0, only_untaken: true };
-    let events = node.store.task_events(task, node.task(task).await.status, filter).await.unwrap();
+    let filter = EventFilter {
+        name: None,
+        after: 0,
+        only_untaken: true,
+    };
+    let events = node
+        .store
+        .task_events(task, node.task(task).await.status, filter)
+        .await
+        .unwrap();
     events.into_iter().map(|event| event.name).collect()
 }
 
@@ -41,7 +53,9 @@ async fn events_belong_to_the_chain_of_retries_whichever_of_its_tasks_is_deleted
         assert_eq!(event_names(node, chain[1]).await, ["a", "b"]);
 
         for deleted in [chain[1], chain[3]] {
-            Box::pin(node.actors.erasure.erase_task(&node.task(deleted).await)).await.unwrap();
+            Box::pin(node.actors.erasure.erase_task(&node.task(deleted).await))
+                .await
+                .unwrap();
         }
         assert_eq!(event_names(node, chain[0]).await, ["a"]);
         let again = node.retry(chain[0], json!({ "from": 0 })).await;
@@ -51,7 +65,8 @@ async fn events_belong_to_the_chain_of_retries_whichever_of_its_tasks_is_deleted
 }
 
 #[tokio::test]
-async fn the_descendants_of_a_failed_task_still_accept_events_and_those_of_a_cancelled_one_do_not() {
+async fn the_descendants_of_a_failed_task_still_accept_events_and_those_of_a_cancelled_one_do_not()
+{
     for fails in [true, false] {
         let node = TestNode::start().await;
         node.submit(json!({})).await;
@@ -67,15 +82,27 @@ async fn the_descendants_of_a_failed_task_still_accept_events_and_those_of_a_can
             node.advance(1_000).await;
         }
         assert!(node.result(grandchild).await.is_some());
-        let expected = if fails { Ok(grandchild) } else { Err(ErrorCode::TaskEnded) };
-        assert_eq!(notify(&node, grandchild, "rendered").await.map_err(|refusal| refusal.code), expected);
+        let expected = if fails {
+            Ok(grandchild)
+        } else {
+            Err(ErrorCode::TaskEnded)
+        };
+        assert_eq!(
+            notify(&node, grandchild, "rendered")
+                .await
+                .map_err(|refusal| refusal.code),
+            expected
+        );
     }
 }
 
 #[tokio::test]
 async fn a_child_that_is_retried_alone_keeps_its_place_and_its_parents_retry_uses_the_result() {
     TestNode::on_both_stores(async |node| {
-        let parent = node.say(json!({ "message": "Refund order 7" })).await.unwrap();
+        let parent = node
+            .say(json!({ "message": "Refund order 7" }))
+            .await
+            .unwrap();
         let claim = node.claim().await.unwrap();
         let child = node.call(claim, "refund", None).await;
         node.fail(node.claim().await.unwrap()).await;
@@ -85,11 +112,19 @@ async fn a_child_that_is_retried_alone_keeps_its_place_and_its_parents_retry_use
         assert_eq!(node.retry(child, json!({})).await, retry);
         assert_eq!(node.task(retry).await.parent(), Some(parent));
         let refusal = node.try_retry(parent, json!({})).await.unwrap_err();
-        assert!(refusal.sentence().contains(&retry.to_string()), "{refusal:?}");
+        assert!(
+            refusal.sentence().contains(&retry.to_string()),
+            "{refusal:?}"
+        );
 
-        node.complete(node.claim().await.unwrap(), json!("paid")).await.unwrap();
+        node.complete(node.claim().await.unwrap(), json!("paid"))
+            .await
+            .unwrap();
         node.retry(parent, json!({})).await;
-        assert_eq!(node.call(node.claim().await.unwrap(), "refund", None).await, retry);
+        assert_eq!(
+            node.call(node.claim().await.unwrap(), "refund", None).await,
+            retry
+        );
     })
     .await;
 }
@@ -115,7 +150,9 @@ async fn a_retry_with_from_continues_a_child_that_was_not_recorded_and_repeats_o
     let mut children = Vec::new();
     for key in ["recorded", "cut short"] {
         children.push(node.call(claim, key, None).await);
-        node.complete(node.claim().await.unwrap(), json!(key)).await.unwrap();
+        node.complete(node.claim().await.unwrap(), json!(key))
+            .await
+            .unwrap();
     }
     let operations = json!([{ "name": "first" }, { "name": "second" }, { "name": "call", "kind": "call", "child": children[0] }]);
     node.fail(node.record(claim, operations).await).await;
@@ -154,11 +191,20 @@ async fn a_retry_keeps_an_answer_that_no_worker_had_seen_and_the_steering_messag
 #[tokio::test]
 async fn retention_keeps_the_completed_children_of_a_task_until_its_retry_has_completed() {
     TestNode::on_both_stores(async |node| {
-        let purge = async || node.core.tasks.retention.purge(&CancellationToken::new()).await.unwrap();
+        let purge = async || {
+            node.core
+                .tasks
+                .retention
+                .purge(&CancellationToken::new())
+                .await
+                .unwrap()
+        };
         let parent = node.submit(json!({ "deadline_ms": 100 * DAY })).await;
         let claim = node.claim().await.unwrap();
         let child = node.call(claim, "mail", None).await;
-        node.complete(node.claim().await.unwrap(), json!("sent")).await.unwrap();
+        node.complete(node.claim().await.unwrap(), json!("sent"))
+            .await
+            .unwrap();
         node.fail(claim).await;
         for _ in 0..2 {
             node.advance(9 * DAY).await;
@@ -202,14 +248,19 @@ async fn a_childs_sleep_or_delay_extends_the_default_deadline_of_an_older_parent
         node.advance(6 * DAY).await;
         let claim = node.claim().await.unwrap();
         let request = json!({ "capability": "code", "parent_task_id": parent, "delay_ms": u64::from(is_delayed) * 2 * DAY });
-        let child = Box::pin(node.core.tasks.submitter.create(&node.provider, parse(&request), None))
-            .await
-            .unwrap()
-            .task
-            .id;
+        let child = Box::pin(node.core.tasks.submitter.create(
+            &node.provider,
+            parse(&request),
+            None,
+        ))
+        .await
+        .unwrap()
+        .task
+        .id;
         node.park(claim, json!({ "tasks": [child] })).await;
         if !is_delayed {
-            node.park(node.claim().await.unwrap(), json!({ "sleep_ms": 2 * DAY })).await;
+            node.park(node.claim().await.unwrap(), json!({ "sleep_ms": 2 * DAY }))
+                .await;
         }
         node.advance(2 * DAY).await;
         assert_eq!(node.result(parent).await, None);
@@ -255,12 +306,32 @@ async fn a_former_worker_of_another_owner_cannot_retry_its_way_back_into_a_tree(
     let stranger = add_agent(&*node.store, 7, node.core.environment.now()).await;
     let parent = node.submit(json!({ "audience": "anybody" })).await;
     let calls = &node.queues().calls;
-    calls.apply(parent, Event::Claim(Worker { agent: stranger.id, socket: None }, None)).await.unwrap();
-    let request = parse(&json!({ "capability": "code", "audience": "anybody", "parent_task_id": parent }));
-    let child = Box::pin(node.core.tasks.submitter.create(&stranger, request, None)).await.unwrap().task.id;
+    calls
+        .apply(
+            parent,
+            Event::Claim(
+                Worker {
+                    agent: stranger.id,
+                    socket: None,
+                },
+                None,
+            ),
+        )
+        .await
+        .unwrap();
+    let request =
+        parse(&json!({ "capability": "code", "audience": "anybody", "parent_task_id": parent }));
+    let child = Box::pin(node.core.tasks.submitter.create(&stranger, request, None))
+        .await
+        .unwrap()
+        .task
+        .id;
     node.cancel(parent).await;
     node.advance(1_000).await;
-    assert_eq!(node.task(node.retry(child, json!({})).await).await.parent(), None);
+    assert_eq!(
+        node.task(node.retry(child, json!({})).await).await.parent(),
+        None
+    );
     node.retry(parent, json!({})).await;
 }
 
@@ -272,7 +343,9 @@ async fn a_retry_that_would_forget_a_child_is_refused_and_names_one_that_works()
     for run in 0..=QueueRecord::PREDECESSORS_MAX {
         let claim = node.claim().await.unwrap();
         if run == 1 {
-            node.complete(node.child_of(claim).await, json!("paid")).await.unwrap();
+            node.complete(node.child_of(claim).await, json!("paid"))
+                .await
+                .unwrap();
         }
         node.fail(claim).await;
         newest = node.retry(newest, json!({})).await;
@@ -286,23 +359,40 @@ async fn a_retry_that_would_forget_a_child_is_refused_and_names_one_that_works()
 }
 
 #[tokio::test]
-async fn a_second_retry_is_refused_while_a_child_of_the_first_uses_a_callback_url_that_it_would_keep() {
+async fn a_second_retry_is_refused_while_a_child_of_the_first_uses_a_callback_url_that_it_would_keep()
+ {
     let node = TestNode::start().await;
     let task = node.submit(json!({})).await;
     let parent = node.claim().await.unwrap();
     let child = node.call(parent, "render", None).await;
-    node.record(node.claim().await.unwrap(), json!([{ "name": "url of done" }])).await;
+    node.record(
+        node.claim().await.unwrap(),
+        json!([{ "name": "url of done" }]),
+    )
+    .await;
     let operations = json!([{ "name": "render", "kind": "call", "status": "waiting", "child": child }, { "name": "ship" }]);
     node.fail(node.record(parent, operations).await).await;
     node.advance(1_000).await;
     let retry_again = async || node.try_retry(task, json!({ "from": "ship" })).await;
 
     let first = retry_again().await.unwrap();
-    assert!(retry_again().await.unwrap_err().sentence().contains(&first.to_string()));
+    assert!(
+        retry_again()
+            .await
+            .unwrap_err()
+            .sentence()
+            .contains(&first.to_string())
+    );
     let parent = node.claim().await.unwrap();
     let background = node.call(parent, "render", Some(1)).await;
     node.complete(parent, json!("done")).await.unwrap();
-    assert!(retry_again().await.unwrap_err().sentence().contains(&background.to_string()));
+    assert!(
+        retry_again()
+            .await
+            .unwrap_err()
+            .sentence()
+            .contains(&background.to_string())
+    );
     node.cancel(background).await;
     retry_again().await.unwrap();
 }

@@ -69,15 +69,25 @@ impl Cluster for Port {
         }
         // As over a wire.
         let message = Message::decode(&message.encode().unwrap()).unwrap();
-        let is_chunks =
-            matches!(&message, Message::Stream(StreamMessage { what: StreamPeerMessage::Chunks { .. }, .. }));
+        let is_chunks = matches!(
+            &message,
+            Message::Stream(StreamMessage {
+                what: StreamPeerMessage::Chunks { .. },
+                ..
+            })
+        );
         if is_chunks && self.bus.holds_chunks.load(Ordering::Relaxed) {
-            self.bus.held.lock().push((to.clone(), Event::Message(self.me.clone(), Box::new(message))));
+            self.bus.held.lock().push((
+                to.clone(),
+                Event::Message(self.me.clone(), Box::new(message)),
+            ));
             return true;
         }
         let peer = self.bus.nodes.lock().get(to).cloned();
         peer.is_some_and(|peer| {
-            peer.incoming.try_send(Event::Message(self.me.clone(), Box::new(message))).is_ok()
+            peer.incoming
+                .try_send(Event::Message(self.me.clone(), Box::new(message)))
+                .is_ok()
         })
     }
 
@@ -108,9 +118,16 @@ impl Bus {
                 suspect: false,
                 central: nodes.keys().all(|other| self.sees(other, key)),
             };
-            let up: Vec<Member> = nodes.keys().filter(|key| self.sees(me, key)).map(member).collect();
+            let up: Vec<Member> = nodes
+                .keys()
+                .filter(|key| self.sees(me, key))
+                .map(member)
+                .collect();
             let isolated = up.len() == 1 && nodes.len() > 1;
-            port.members.send_replace(Arc::new(Members { nodes: up, isolated }));
+            port.members.send_replace(Arc::new(Members {
+                nodes: up,
+                isolated,
+            }));
         }
     }
 
@@ -122,7 +139,8 @@ impl Bus {
 
     fn set_cut(&self, a: &str, b: &str, cut: bool) {
         let keys: Vec<NodeKey> = self.nodes.lock().keys().cloned().collect();
-        let before: Vec<(NodeKey, NodeKey)> = pairs(&keys).filter(|(a, b)| self.sees(a, b)).collect();
+        let before: Vec<(NodeKey, NodeKey)> =
+            pairs(&keys).filter(|(a, b)| self.sees(a, b)).collect();
         if cut {
             self.cut.lock().insert((a.into(), b.into()));
         } else {
@@ -130,7 +148,10 @@ impl Bus {
         }
         self.tell_members();
         for (from, to) in pairs(&keys) {
-            let (was, is) = (before.contains(&(from.clone(), to.clone())), self.sees(&from, &to));
+            let (was, is) = (
+                before.contains(&(from.clone(), to.clone())),
+                self.sees(&from, &to),
+            );
             if was && !is {
                 self.event(&from, Event::Down(to));
             } else if is && !was {
@@ -141,7 +162,9 @@ impl Bus {
 }
 
 fn pairs(keys: &[NodeKey]) -> impl Iterator<Item = (NodeKey, NodeKey)> {
-    let all = keys.iter().flat_map(|a| keys.iter().map(move |b| (a.clone(), b.clone())));
+    let all = keys
+        .iter()
+        .flat_map(|a| keys.iter().map(move |b| (a.clone(), b.clone())));
     all.filter(|(a, b)| a != b).collect::<Vec<_>>().into_iter()
 }
 
@@ -157,7 +180,8 @@ struct Fleet {
 impl Fleet {
     async fn of(names: &[&str]) -> Arc<Self> {
         let folder = tempfile::tempdir().unwrap();
-        let store: Arc<dyn Store> = Arc::new(SqlStore::embedded(folder.path(), &Limits::default()).unwrap());
+        let store: Arc<dyn Store> =
+            Arc::new(SqlStore::embedded(folder.path(), &Limits::default()).unwrap());
         let figures: Arc<dyn FigureStore> = Arc::new(SqlFigures::embedded(folder.path()).unwrap());
         let fleet = Arc::new(Self {
             bus: Arc::default(),
@@ -175,7 +199,10 @@ impl Fleet {
 
     async fn start(&self, name: &str) {
         let incarnation = self.incarnations.fetch_add(1, Ordering::Relaxed);
-        let me = NodeKey { name: name.into(), incarnation };
+        let me = NodeKey {
+            name: name.into(),
+            incarnation,
+        };
         let (incoming, mut events) = mpsc::channel(100_000);
         let port = Arc::new(Port {
             me: me.clone(),
@@ -193,7 +220,12 @@ impl Fleet {
             sockets_per_credential_max: SOCKETS_MAX,
             ..Limits::default()
         };
-        let parts = parts(self.store.clone(), self.figures.clone(), port.clone(), limits);
+        let parts = parts(
+            self.store.clone(),
+            self.figures.clone(),
+            port.clone(),
+            limits,
+        );
         let actors = Actors::start(parts).await.unwrap();
         let receiver = port.receiver.lock().clone().unwrap();
         tokio::spawn(async move {
@@ -211,7 +243,14 @@ impl Fleet {
     /// The node is gone, with everything it had not stored.
     fn kill(&self, name: &str) {
         self.running.lock().remove(name);
-        let key = self.bus.nodes.lock().keys().find(|key| key.name == name).cloned().unwrap();
+        let key = self
+            .bus
+            .nodes
+            .lock()
+            .keys()
+            .find(|key| key.name == name)
+            .cloned()
+            .unwrap();
         self.bus.nodes.lock().remove(&key);
         self.bus.draining.lock().remove(name);
         self.bus.tell_members();
@@ -222,7 +261,10 @@ impl Fleet {
     }
 
     fn core(&self, name: &str) -> Option<Arc<Core>> {
-        self.running.lock().get(name).map(|actors| actors.core.clone())
+        self.running
+            .lock()
+            .get(name)
+            .map(|actors| actors.core.clone())
     }
 
     fn owner(&self, task: TaskId) -> String {
@@ -232,14 +274,17 @@ impl Fleet {
     }
 
     async fn task(&self, n: u8) -> (Task, Principal) {
-        self.task_at(n, Timestamp::from_unix_ms(1_700_000_000_000)).await
+        self.task_at(n, Timestamp::from_unix_ms(1_700_000_000_000))
+            .await
     }
 
     /// A task that was created when the clock of the node that did showed this.
     async fn task_at(&self, n: u8, at: Timestamp) -> (Task, Principal) {
         let client = add_agent(&*self.store, n, at).await;
         let provider = add_agent(&*self.store, n + 100, at).await;
-        let task = TaskBuilder::new(TaskId::new(at, [n; 10]), client.id).created_at(at).direct(provider.id);
+        let task = TaskBuilder::new(TaskId::new(at, [n; 10]), client.id)
+            .created_at(at)
+            .direct(provider.id);
         self.store.create_task(task.clone(), None).await.unwrap();
         (task, principal(&provider))
     }
@@ -254,7 +299,12 @@ async fn read_all(core: &Core, task: TaskId) -> Vec<(u64, String)> {
         if reading.chunks.is_empty() {
             return seen;
         }
-        seen.extend(reading.chunks.iter().map(|(seq, body)| (*seq, text_of(body))));
+        seen.extend(
+            reading
+                .chunks
+                .iter()
+                .map(|(seq, body)| (*seq, text_of(body))),
+        );
         after = seen.last().map(|(seq, _)| *seq);
     }
 }
@@ -271,32 +321,61 @@ async fn a_chunk_has_one_seq_wherever_it_is_emitted_and_read() {
     let names = ["a", "b", "c"];
     for n in 0..90_u64 {
         let core = fleet.core(names[usize::try_from(n % 3).unwrap()]).unwrap();
-        assert_eq!(emit(&core, &principal, task.id, &format!("{n}")).await, Ok(n + 1));
+        assert_eq!(
+            emit(&core, &principal, task.id, &format!("{n}")).await,
+            Ok(n + 1)
+        );
         // The same chunk by another node.
-        let core = fleet.core(names[usize::try_from((n + 1) % 3).unwrap()]).unwrap();
-        assert_eq!(emit(&core, &principal, task.id, &format!("{n}")).await, Ok(n + 1));
+        let core = fleet
+            .core(names[usize::try_from((n + 1) % 3).unwrap()])
+            .unwrap();
+        assert_eq!(
+            emit(&core, &principal, task.id, &format!("{n}")).await,
+            Ok(n + 1)
+        );
     }
     for name in names {
         let seen = read_all(&fleet.core(name).unwrap(), task.id).await;
-        assert_eq!(seen, (0..90_u64).map(|n| (n + 1, n.to_string())).collect::<Vec<_>>(), "{name}");
+        assert_eq!(
+            seen,
+            (0..90_u64)
+                .map(|n| (n + 1, n.to_string()))
+                .collect::<Vec<_>>(),
+            "{name}"
+        );
     }
     // The end is one end, and follows the last chunk, wherever it is asked for.
-    let not_owner = names.into_iter().find(|name| *name != fleet.owner(task.id)).unwrap();
+    let not_owner = names
+        .into_iter()
+        .find(|name| *name != fleet.owner(task.id))
+        .unwrap();
     let core = fleet.core(not_owner).unwrap();
     let ending = Ending::completed(Json::null());
     let provider = Some(task.provider);
-    let done = core.streams.finish(task.id, ending.clone(), Some(task.provider), provider).await.unwrap();
+    let done = core
+        .streams
+        .finish(task.id, ending.clone(), Some(task.provider), provider)
+        .await
+        .unwrap();
     assert_eq!(done.status, TaskStatus::Completed);
     for name in names {
         let core = fleet.core(name).unwrap();
         let refused = emit(&core, &principal, task.id, "late").await.unwrap_err();
-        assert_eq!((refused.code, refused.status), (ErrorCode::TaskNotActive, Some("completed")), "{name}");
+        assert_eq!(
+            (refused.code, refused.status),
+            (ErrorCode::TaskNotActive, Some("completed")),
+            "{name}"
+        );
         let mut last = core.streams.read(task.id, Some(90), 1_000).await.unwrap();
         while last.ending.is_none() {
             tokio::time::sleep(Duration::from_millis(10)).await;
             last = core.streams.read(task.id, Some(90), 1_000).await.unwrap();
         }
-        assert_eq!((last.seq, last.ending.as_ref()), (90, Some(&ending)), "{name}");
+        assert_eq!(
+            (last.seq, last.ending.as_ref()),
+            (90, Some(&ending)),
+            "{name}"
+        );
     }
 }
 
@@ -310,7 +389,10 @@ async fn a_reader_that_comes_while_a_stream_is_claimed_does_not_have_it_claimed_
         core.streams.read(task.id, Some(0), 1_000).await.unwrap();
         emit(&core, &principal, task.id, "first").await.unwrap();
         // Epochs are counted over all streams: one for each so far.
-        assert_eq!(fleet.store.stream_head(task.id, 0, 0).await.unwrap().epoch, u64::from(n));
+        assert_eq!(
+            fleet.store.stream_head(task.id, 0, 0).await.unwrap().epoch,
+            u64::from(n)
+        );
     }
 }
 
@@ -319,21 +401,36 @@ async fn a_stream_moves_with_everything_it_has_and_readers_notice_nothing() {
     let fleet = Fleet::of(&["a", "b", "c"]).await;
     let (task, principal) = fleet.task(1).await;
     let owner = fleet.owner(task.id);
-    let others: Vec<&str> = ["a", "b", "c"].into_iter().filter(|name| *name != owner).collect();
+    let others: Vec<&str> = ["a", "b", "c"]
+        .into_iter()
+        .filter(|name| *name != owner)
+        .collect();
     let reader = Reader::start(fleet.clone(), others[0], task.id);
     let emitter = fleet.core(others[1]).unwrap();
     for n in 0..60_u64 {
         if n == 20 {
             assert_eq!(emitter.streams.held(), 1, "it has moved to its producer");
-            fleet.bus.draining.lock().extend([owner.clone(), others[1].to_owned()]);
+            fleet
+                .bus
+                .draining
+                .lock()
+                .extend([owner.clone(), others[1].to_owned()]);
             fleet.bus.tell_members();
         }
         if n == 40 {
-            assert_eq!(emitter.streams.held(), 0, "and away from a node that drains");
+            assert_eq!(
+                emitter.streams.held(),
+                0,
+                "and away from a node that drains"
+            );
             fleet.bus.draining.lock().clear();
             fleet.bus.tell_members();
         }
-        assert_eq!(emit(&emitter, &principal, task.id, &n.to_string()).await, Ok(n + 1), "none is refused");
+        assert_eq!(
+            emit(&emitter, &principal, task.id, &n.to_string()).await,
+            Ok(n + 1),
+            "none is refused"
+        );
     }
     reader.has(60).await;
     reader.ends_exactly_with((0..60).map(|n| (n + 1, n.to_string())).collect());
@@ -344,18 +441,26 @@ async fn a_stream_moves_with_everything_it_has_and_readers_notice_nothing() {
 async fn a_stream_follows_its_producer_and_is_found_there() {
     let fleet = Fleet::of(&["a", "b", "c", "d"]).await;
     let (task, principal) = fleet.task(1).await;
-    let others: Vec<&str> =
-        ["a", "b", "c", "d"].into_iter().filter(|name| *name != fleet.owner(task.id)).collect();
+    let others: Vec<&str> = ["a", "b", "c", "d"]
+        .into_iter()
+        .filter(|name| *name != fleet.owner(task.id))
+        .collect();
     let early = Reader::start(fleet.clone(), others[1], task.id);
     for (name, seqs) in [(others[0], 1..=4_u64), (others[1], 5..=70)] {
         let producer = fleet.core(name).unwrap();
         for seq in seqs {
-            assert_eq!(emit(&producer, &principal, task.id, &seq.to_string()).await, Ok(seq));
+            assert_eq!(
+                emit(&producer, &principal, task.id, &seq.to_string()).await,
+                Ok(seq)
+            );
         }
         assert_eq!(producer.streams.held(), 1, "{name}");
     }
     let all: Vec<_> = (1..=70).map(|seq| (seq, seq.to_string())).collect();
-    assert_eq!(read_all(&fleet.core(others[2]).unwrap(), task.id).await, all);
+    assert_eq!(
+        read_all(&fleet.core(others[2]).unwrap(), task.id).await,
+        all
+    );
     early.has(70).await;
     early.ends_exactly_with(all);
     assert_eq!(
@@ -374,21 +479,45 @@ async fn readers_elsewhere_are_told_of_the_end_behind_the_last_chunk_however_lat
     let (core, there) = (fleet.core(&owner).unwrap(), fleet.core(other).unwrap());
     let mut tail = there.streams.tail(task.id).await.unwrap();
     // A reader on that node makes the node ask for chunks.
-    assert_eq!(there.streams.read(task.id, Some(0), 1_000).await.unwrap().seq, 0);
+    assert_eq!(
+        there
+            .streams
+            .read(task.id, Some(0), 1_000)
+            .await
+            .unwrap()
+            .seq,
+        0
+    );
     assert_eq!(emit(&core, &principal, task.id, "first").await, Ok(1));
     let timeout = Duration::from_secs(20);
-    tokio::time::timeout(timeout, tail.wait_for(|tail| tail.seq == 1)).await.unwrap().unwrap();
+    tokio::time::timeout(timeout, tail.wait_for(|tail| tail.seq == 1))
+        .await
+        .unwrap()
+        .unwrap();
     fleet.bus.holds_chunks.store(true, Ordering::Relaxed);
     for seq in 2..=5 {
-        assert_eq!(emit(&core, &principal, task.id, &seq.to_string()).await, Ok(seq));
+        assert_eq!(
+            emit(&core, &principal, task.id, &seq.to_string()).await,
+            Ok(seq)
+        );
     }
     let ending = Ending::completed(Json::of("done"));
-    core.streams.finish(task.id, ending.clone(), Some(task.provider), None).await.unwrap();
+    core.streams
+        .finish(task.id, ending.clone(), Some(task.provider), None)
+        .await
+        .unwrap();
     let ended = tail.wait_for(|tail| tail.ended);
     let tail_at_end = *tokio::time::timeout(timeout, ended).await.unwrap().unwrap();
     assert_eq!(tail_at_end.seq, 5);
     let reading = there.streams.read(task.id, Some(1), 100_000).await.unwrap();
-    assert_eq!(reading.chunks.iter().map(|(seq, _)| *seq).collect::<Vec<_>>(), [2, 3, 4, 5]);
+    assert_eq!(
+        reading
+            .chunks
+            .iter()
+            .map(|(seq, _)| *seq)
+            .collect::<Vec<_>>(),
+        [2, 3, 4, 5]
+    );
     assert_eq!(reading.ending, Some(ending));
     // Chunks that arrive after the end change nothing.
     fleet.bus.holds_chunks.store(false, Ordering::Relaxed);
@@ -407,7 +536,15 @@ async fn readers_hear_the_end_of_a_task_that_was_created_by_a_clock_that_is_ahea
         let (task, principal) = fleet.task_at(n, ahead).await;
         let mut tails = Vec::new();
         for name in names {
-            tails.push(fleet.core(name).unwrap().streams.tail(task.id).await.unwrap());
+            tails.push(
+                fleet
+                    .core(name)
+                    .unwrap()
+                    .streams
+                    .tail(task.id)
+                    .await
+                    .unwrap(),
+            );
         }
         let core = |n: u8| fleet.core(names[usize::from(n % 3)]).unwrap();
         emit(&core(n), &principal, task.id, "x").await.unwrap();
@@ -416,11 +553,23 @@ async fn readers_hear_the_end_of_a_task_that_was_created_by_a_clock_that_is_ahea
             1 => (Ending::failed(Json::null()), Some(task.provider)),
             _ => (Ending::completed(Json::null()), Some(task.provider)),
         };
-        let ended = core(n + 1).streams.finish(task.id, ending, by, by).await.unwrap();
-        assert!(ended.updated_at > task.updated_at && ended.ended_at > Some(task.created_at), "{ended:?}");
+        let ended = core(n + 1)
+            .streams
+            .finish(task.id, ending, by, by)
+            .await
+            .unwrap();
+        assert!(
+            ended.updated_at > task.updated_at && ended.ended_at > Some(task.created_at),
+            "{ended:?}"
+        );
         for (name, tail) in names.iter().zip(&mut tails) {
-            let heard = tokio::time::timeout(Duration::from_secs(20), tail.wait_for(|tail| tail.ended)).await;
-            assert!(heard.is_ok(), "a reader at {name} never hears the end of task {n}");
+            let heard =
+                tokio::time::timeout(Duration::from_secs(20), tail.wait_for(|tail| tail.ended))
+                    .await;
+            assert!(
+                heard.is_ok(),
+                "a reader at {name} never hears the end of task {n}"
+            );
         }
     }
 }
@@ -430,10 +579,16 @@ async fn a_node_where_nobody_needs_a_stream_does_not_take_it_from_one_that_is_cu
     let fleet = Fleet::of(&["a", "b", "c"]).await;
     let (task, principal) = fleet.task(1).await;
     let owner = fleet.owner(task.id);
-    let others: Vec<&str> = ["a", "b", "c"].into_iter().filter(|name| *name != owner).collect();
+    let others: Vec<&str> = ["a", "b", "c"]
+        .into_iter()
+        .filter(|name| *name != owner)
+        .collect();
     // The other nodes use the stream once, and then not for longer than a second.
     for (seq, name) in (1..).zip(&others) {
-        assert_eq!(emit(&fleet.core(name).unwrap(), &principal, task.id, name).await, Ok(seq));
+        assert_eq!(
+            emit(&fleet.core(name).unwrap(), &principal, task.id, name).await,
+            Ok(seq)
+        );
     }
     tokio::time::sleep(Duration::from_millis(1_200)).await;
     let epoch = fleet.store.stream_head(task.id, 0, 0).await.unwrap().epoch;
@@ -449,9 +604,21 @@ async fn a_node_where_nobody_needs_a_stream_does_not_take_it_from_one_that_is_cu
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    assert_eq!(fleet.store.stream_head(task.id, 0, 0).await.unwrap().epoch, epoch);
+    assert_eq!(
+        fleet.store.stream_head(task.id, 0, 0).await.unwrap().epoch,
+        epoch
+    );
     // A node that needs the stream again gets it again.
-    assert_eq!(emit(&fleet.core(others[0]).unwrap(), &principal, task.id, "again").await, Ok(40));
+    assert_eq!(
+        emit(
+            &fleet.core(others[0]).unwrap(),
+            &principal,
+            task.id,
+            "again"
+        )
+        .await,
+        Ok(40)
+    );
 }
 
 /// Reads a stream on one node, and goes on where it was when that cannot be.
@@ -462,8 +629,14 @@ struct Reader {
 
 impl Reader {
     fn start(fleet: Arc<Fleet>, node: &str, task: TaskId) -> Self {
-        let (seen, stop) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(false)));
-        let reader = Self { seen: seen.clone(), stop: stop.clone() };
+        let (seen, stop) = (
+            Arc::new(Mutex::new(Vec::new())),
+            Arc::new(AtomicBool::new(false)),
+        );
+        let reader = Self {
+            seen: seen.clone(),
+            stop: stop.clone(),
+        };
         let node = node.to_owned();
         tokio::spawn(async move {
             while !stop.load(Ordering::Relaxed) {
@@ -478,15 +651,26 @@ impl Reader {
                 drop(core);
                 while !stop.load(Ordering::Relaxed) {
                     tail.borrow_and_update();
-                    let after = seen.lock().last().map_or(0, |(seq, _): &(u64, String)| *seq);
+                    let after = seen
+                        .lock()
+                        .last()
+                        .map_or(0, |(seq, _): &(u64, String)| *seq);
                     let Some(core) = fleet.core(&node) else { break };
-                    let Ok(reading) = core.streams.read(task, Some(after), 4_096).await else { break };
+                    let Ok(reading) = core.streams.read(task, Some(after), 4_096).await else {
+                        break;
+                    };
                     drop(core);
                     assert!(!reading.truncated);
                     let got_any = !reading.chunks.is_empty();
-                    seen.lock().extend(reading.chunks.iter().map(|(seq, body)| (*seq, text_of(body))));
+                    seen.lock().extend(
+                        reading
+                            .chunks
+                            .iter()
+                            .map(|(seq, body)| (*seq, text_of(body))),
+                    );
                     if !got_any {
-                        let changed = tokio::time::timeout(Duration::from_millis(200), tail.changed()).await;
+                        let changed =
+                            tokio::time::timeout(Duration::from_millis(200), tail.changed()).await;
                         if matches!(changed, Ok(Err(_))) {
                             break;
                         }
@@ -504,7 +688,11 @@ impl Reader {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("{} of {count} chunks: {:?}", self.seen.lock().len(), self.seen.lock().last());
+        panic!(
+            "{} of {count} chunks: {:?}",
+            self.seen.lock().len(),
+            self.seen.lock().last()
+        );
     }
 
     fn ends_exactly_with(self, expected: Vec<(u64, String)>) {
@@ -563,11 +751,15 @@ async fn produce(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_acknowledged_is_lost_repeated_or_out_of_order_while_nodes_come_and_go() {
-    let seed = std::env::vars().find(|(name, _)| name == "SEED").map_or(7, |(_, seed)| seed.parse().unwrap());
+    let seed = std::env::vars()
+        .find(|(name, _)| name == "SEED")
+        .map_or(7, |(_, seed)| seed.parse().unwrap());
     let mut random = {
         let mut state: u64 = seed;
         move |below: u64| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             (state >> 33) % below
         }
     };
@@ -581,7 +773,10 @@ async fn nothing_acknowledged_is_lost_repeated_or_out_of_order_while_nodes_come_
         let mut nodes: Vec<String> = names.iter().map(ToString::to_string).collect();
         nodes.rotate_left(usize::from(n % 3));
         for name in names {
-            readers.entry(task.id).or_default().push(Reader::start(fleet.clone(), name, task.id));
+            readers
+                .entry(task.id)
+                .or_default()
+                .push(Reader::start(fleet.clone(), name, task.id));
         }
         let producing = produce(fleet.clone(), nodes, task.id, principal, stop.clone());
         producers.push((task.id, tokio::spawn(producing)));
@@ -603,9 +798,13 @@ async fn nothing_acknowledged_is_lost_repeated_or_out_of_order_while_nodes_come_
             }
             2 => {
                 let others: Vec<&str> = names.into_iter().filter(|name| *name != node).collect();
-                others.iter().for_each(|other| fleet.bus.set_cut(node, other, true));
+                others
+                    .iter()
+                    .for_each(|other| fleet.bus.set_cut(node, other, true));
                 tokio::time::sleep(pause).await;
-                others.iter().for_each(|other| fleet.bus.set_cut(node, other, false));
+                others
+                    .iter()
+                    .for_each(|other| fleet.bus.set_cut(node, other, false));
             }
             _ => {
                 fleet.bus.draining.lock().insert(node.to_owned());
@@ -622,7 +821,11 @@ async fn nothing_acknowledged_is_lost_repeated_or_out_of_order_while_nodes_come_
     for (task, producer) in producers {
         let acknowledged = producer.await.unwrap();
         let seqs: Vec<u64> = acknowledged.iter().map(|(seq, _)| *seq).collect();
-        assert_eq!(seqs, (1..=seqs.len() as u64).collect::<Vec<_>>(), "seed {seed}");
+        assert_eq!(
+            seqs,
+            (1..=seqs.len() as u64).collect::<Vec<_>>(),
+            "seed {seed}"
+        );
         for reader in readers.remove(&task).unwrap() {
             reader.has(acknowledged.len()).await;
             reader.ends_exactly_with(acknowledged.clone());
@@ -632,7 +835,9 @@ async fn nothing_acknowledged_is_lost_repeated_or_out_of_order_while_nodes_come_
 
 /// Places a credential gets at a node now, which are given up again.
 fn places(core: &Core, credential: CredentialId) -> usize {
-    std::iter::from_fn(|| core.connections.place(credential, SOCKETS_MAX)).collect::<Vec<_>>().len()
+    std::iter::from_fn(|| core.connections.place(credential, SOCKETS_MAX))
+        .collect::<Vec<_>>()
+        .len()
 }
 
 async fn wait_for_places(core: &Core, credential: CredentialId, count: usize) {
@@ -649,9 +854,13 @@ async fn wait_for_places(core: &Core, credential: CredentialId, count: usize) {
 async fn what_is_used_at_one_node_counts_at_the_others() {
     let fleet = Fleet::of(&["a", "b"]).await;
     let (a, b) = (fleet.core("a").unwrap(), fleet.core("b").unwrap());
-    let (credential, agent) = (CredentialId::from_bytes([9; 16]), AgentId::from_bytes([8; 16]));
-    let here: Vec<_> =
-        std::iter::repeat_with(|| a.connections.place(credential, SOCKETS_MAX)).take(6).collect();
+    let (credential, agent) = (
+        CredentialId::from_bytes([9; 16]),
+        AgentId::from_bytes([8; 16]),
+    );
+    let here: Vec<_> = std::iter::repeat_with(|| a.connections.place(credential, SOCKETS_MAX))
+        .take(6)
+        .collect();
     assert!(here.iter().all(Option::is_some));
     let now_ms = a.environment.monotonic_ms();
     let (rate, chunks) = (a.limits.requests_per_credential, a.limits.chunks_per_agent);

@@ -57,23 +57,34 @@ pub fn parse<T: DeserializeOwned>(request: &Value) -> T {
 impl TestNode {
     pub async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
-        Self::on(Arc::new(SqlStore::embedded(folder.path(), &Limits::default()).unwrap()), folder).await
+        Self::on(
+            Arc::new(SqlStore::embedded(folder.path(), &Limits::default()).unwrap()),
+            folder,
+        )
+        .await
     }
 
     /// Runs a test on the embedded store and then on PostgreSQL. That takes a second, so use it where the SQL decides.
     pub async fn on_both_stores(test: impl AsyncFn(&Self)) {
         Box::pin(test(&Box::pin(Self::start()).await)).await;
         let server = Server::start_without_fsync();
-        let store = Box::pin(SqlStore::postgres(&server.database("services"), None, &Limits::default()))
-            .await
-            .unwrap();
+        let store = Box::pin(SqlStore::postgres(
+            &server.database("services"),
+            None,
+            &Limits::default(),
+        ))
+        .await
+        .unwrap();
         let node = Box::pin(Self::on(Arc::new(store), tempfile::tempdir().unwrap())).await;
         Box::pin(test(&node)).await;
     }
 
     async fn on(store: Arc<dyn Store>, folder: tempfile::TempDir) -> Self {
         let figures = Arc::new(SqlFigures::embedded(folder.path()).unwrap());
-        let cluster = Arc::new(SingleNode::new(NodeKey { name: "a".into(), incarnation: 1 }));
+        let cluster = Arc::new(SingleNode::new(NodeKey {
+            name: "a".into(),
+            incarnation: 1,
+        }));
         let clock = Arc::new(TestClock::default());
         let mut parts = parts(store.clone(), figures, cluster, Limits::default());
         parts.environment.clock = clock.clone();
@@ -84,12 +95,32 @@ impl TestNode {
         let actors = Box::pin(Actors::start(parts)).await.unwrap();
 
         let owner = UserId::new(now, [3; 10]);
-        let user = User { id: owner, name: "Owner".into(), created_at: now, suspended_at: None };
+        let user = User {
+            id: owner,
+            name: "Owner".into(),
+            created_at: now,
+            suspended_at: None,
+        };
         store.create_user(user).await.unwrap();
-        let client = store.claim_agent(add_agent(&*store, 1, now).await.id, owner, now).await.unwrap();
-        let provider = store.claim_agent(add_agent(&*store, 2, now).await.id, owner, now).await.unwrap();
+        let client = store
+            .claim_agent(add_agent(&*store, 1, now).await.id, owner, now)
+            .await
+            .unwrap();
+        let provider = store
+            .claim_agent(add_agent(&*store, 2, now).await.id, owner, now)
+            .await
+            .unwrap();
         let core = actors.core.clone();
-        Self { core, store, owner, client, provider, clock, actors, _folder: folder }
+        Self {
+            core,
+            store,
+            owner,
+            client,
+            provider,
+            clock,
+            actors,
+            _folder: folder,
+        }
     }
 
     /// Moves the clock in one jump, and then handles the schedules, tasks and rules that are due.
@@ -113,7 +144,14 @@ impl TestNode {
     /// Creates a task for the provider's capability, with any other fields of a task request.
     pub async fn try_submit(&self, mut request: Value) -> Result<Task, Refusal> {
         request["capability"] = json!("code");
-        Ok(Box::pin(self.core.tasks.submitter.create(&self.client, parse(&request), None)).await?.task)
+        Ok(Box::pin(
+            self.core
+                .tasks
+                .submitter
+                .create(&self.client, parse(&request), None),
+        )
+        .await?
+        .task)
     }
 
     pub async fn submit(&self, request: Value) -> TaskId {
@@ -126,13 +164,28 @@ impl TestNode {
     }
 
     pub async fn claim_with(&self, request: Value) -> Option<Claim> {
-        let (key, request) = (principal(&self.provider).credential, parse::<WorkRequest>(&request));
-        let jobs = self.queues().workers.claim(self.provider.id, key, &request, std::future::pending()).await;
-        jobs.unwrap().pop().map(|job| Claim { task: job.id, attempt: job.work.attempt })
+        let (key, request) = (
+            principal(&self.provider).credential,
+            parse::<WorkRequest>(&request),
+        );
+        let jobs = self
+            .queues()
+            .workers
+            .claim(self.provider.id, key, &request, std::future::pending())
+            .await;
+        jobs.unwrap().pop().map(|job| Claim {
+            task: job.id,
+            attempt: job.work.attempt,
+        })
     }
 
     pub async fn act(&self, claim: Claim, act: Act) -> Result<(), ErrorCode> {
-        let call = self.queues().calls.call(self.provider.id.into(), claim.task, Some(claim.attempt), act);
+        let call = self.queues().calls.call(
+            self.provider.id.into(),
+            claim.task,
+            Some(claim.attempt),
+            act,
+        );
         call.await.map(drop).map_err(|refusal| refusal.code)
     }
 
@@ -152,13 +205,23 @@ impl TestNode {
     }
 
     pub async fn fail(&self, claim: Claim) {
-        self.act(claim, Act::GiveUp(Json::of(&json!({ "type": "broken" })))).await.unwrap();
+        self.act(claim, Act::GiveUp(Json::of(&json!({ "type": "broken" }))))
+            .await
+            .unwrap();
     }
 
     pub async fn try_retry(&self, task: TaskId, request: Value) -> Result<TaskId, Refusal> {
         let task = self.task(task).await;
         let client = self.store.agent(task.client).await.unwrap();
-        Ok(Box::pin(self.core.tasks.retries.retry(&client, task, &parse(&request), None)).await?.task.id)
+        Ok(Box::pin(
+            self.core
+                .tasks
+                .retries
+                .retry(&client, task, &parse(&request), None),
+        )
+        .await?
+        .task
+        .id)
     }
 
     pub async fn retry(&self, task: TaskId, request: Value) -> TaskId {
@@ -174,12 +237,18 @@ impl TestNode {
         let request = parse(
             &json!({ "children": [{ "task": { "capability": "code", "key": key }, "record": record }] }),
         );
-        let mut created =
-            Box::pin(self.core.tasks.children.create_many(&self.provider, parent.task, request))
-                .await
-                .unwrap();
+        let mut created = Box::pin(self.core.tasks.children.create_many(
+            &self.provider,
+            parent.task,
+            request,
+        ))
+        .await
+        .unwrap();
         let created = created.pop().unwrap();
-        created.child.unwrap_or_else(|| panic!("{:?}", created.refusal)).id
+        created
+            .child
+            .unwrap_or_else(|| panic!("{:?}", created.refusal))
+            .id
     }
 
     /// Stores records of operations that ran one after another, and claims the task again. Each needs a `name`.
@@ -189,49 +258,91 @@ impl TestNode {
                 "number": number, "revision": number, "attempt": claim.attempt, "key": operation["name"], "kind": "step",
                 "status": "completed", "began": number - 1, "order": operation.get("status").is_none().then_some(number),
             });
-            record.as_object_mut().unwrap().extend(operation.as_object().unwrap().clone());
+            record
+                .as_object_mut()
+                .unwrap()
+                .extend(operation.as_object().unwrap().clone());
             record
         };
-        let records: Vec<Value> = (1..).zip(operations.as_array().unwrap()).map(complete).collect();
-        self.park(claim, json!({ "records": records, "sleep_ms": 0 })).await;
+        let records: Vec<Value> = (1..)
+            .zip(operations.as_array().unwrap())
+            .map(complete)
+            .collect();
+        self.park(claim, json!({ "records": records, "sleep_ms": 0 }))
+            .await;
         self.claim().await.unwrap()
     }
 
     /// Sends a turn of the conversation "help" as the backend.
     pub async fn say(&self, mut request: Value) -> Result<TaskId, Refusal> {
         request["capability"] = json!("code");
-        let sent =
-            Box::pin(self.core.conversations.send(Sender::Agent(&self.client), "help", parse(&request)))
-                .await?;
+        let sent = Box::pin(self.core.conversations.send(
+            Sender::Agent(&self.client),
+            "help",
+            parse(&request),
+        ))
+        .await?;
         Ok(sent.0.id)
     }
 
     /// Creates a child of a claimed task, and claims it.
     pub async fn child_of(&self, parent: Claim) -> Claim {
         let request = parse(&json!({ "capability": "code", "parent_task_id": parent.task }));
-        Box::pin(self.core.tasks.submitter.create(&self.provider, request, None)).await.unwrap();
+        Box::pin(
+            self.core
+                .tasks
+                .submitter
+                .create(&self.provider, request, None),
+        )
+        .await
+        .unwrap();
         self.claim().await.unwrap()
     }
 
     pub async fn cancel(&self, task: TaskId) {
-        self.core.tasks.endings.finish(task, Ending::cancelled(None), None, None).await.unwrap();
+        self.core
+            .tasks
+            .endings
+            .finish(task, Ending::cancelled(None), None, None)
+            .await
+            .unwrap();
     }
 
     /// The task's output or error, or `None` if it has not ended.
     pub async fn result(&self, task: TaskId) -> Option<Result<Value, Value>> {
         let task = self.store.task(task).await.unwrap();
-        task.status.is_final().then(|| task.error.map_or(Ok(json!(task.output)), |error| Err(json!(error))))
+        task.status.is_final().then(|| {
+            task.error
+                .map_or(Ok(json!(task.output)), |error| Err(json!(error)))
+        })
     }
 
     pub async fn set_rule(&self, name: &str, rule: Value) {
-        self.core.rules.set(self.owner, name.into(), parse(&rule)).await.unwrap();
+        self.core
+            .rules
+            .set(self.owner, name.into(), parse(&rule))
+            .await
+            .unwrap();
     }
 
     /// Declares a schedule whose tasks are for the provider's capability.
     pub async fn schedule(&self, name: &str, mut request: Value) {
         request["task"]["capability"] = json!("code");
-        let owner = ConversationOwner { client: self.client.id, external_client: None };
-        let declarer = Declarer { client: &self.client, owner, by: None };
-        Box::pin(self.core.schedules.declare(declarer, name.into(), parse(&request))).await.unwrap();
+        let owner = ConversationOwner {
+            client: self.client.id,
+            external_client: None,
+        };
+        let declarer = Declarer {
+            client: &self.client,
+            owner,
+            by: None,
+        };
+        Box::pin(
+            self.core
+                .schedules
+                .declare(declarer, name.into(), parse(&request)),
+        )
+        .await
+        .unwrap();
     }
 }

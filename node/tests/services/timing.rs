@@ -13,7 +13,10 @@ async fn an_unclaimed_task_fails_at_its_deadline() {
     node.advance(HOUR - 1).await;
     assert_eq!(node.result(task).await, None);
     node.advance(1).await;
-    assert_eq!(node.result(task).await.unwrap().unwrap_err()["type"], "deadline_exceeded");
+    assert_eq!(
+        node.result(task).await.unwrap().unwrap_err()["type"],
+        "deadline_exceeded"
+    );
     assert_eq!(node.claim().await, None);
 }
 
@@ -21,11 +24,14 @@ async fn an_unclaimed_task_fails_at_its_deadline() {
 async fn a_task_that_sleeps_for_days_wakes_on_time() {
     let node = TestNode::start().await;
     let task = node.submit(json!({})).await;
-    node.park(node.claim().await.unwrap(), json!({ "sleep_ms": 3 * DAY })).await;
+    node.park(node.claim().await.unwrap(), json!({ "sleep_ms": 3 * DAY }))
+        .await;
     node.advance(3 * DAY - 1).await;
     assert_eq!(node.claim().await, None);
     node.advance(1).await;
-    node.complete(node.claim().await.unwrap(), json!("rested")).await.unwrap();
+    node.complete(node.claim().await.unwrap(), json!("rested"))
+        .await
+        .unwrap();
     assert_eq!(node.result(task).await, Some(Ok(json!("rested"))));
 }
 
@@ -38,30 +44,48 @@ async fn an_expired_lease_leads_to_a_new_attempt_and_the_old_one_cannot_finish()
     // The delay before the next try starts when the node notices the expiry.
     node.advance(MINUTE).await;
     assert_eq!(node.claim().await, Some(Claim { task, attempt: 2 }));
-    assert_eq!(node.complete(expired, json!("late")).await, Err(ErrorCode::ClaimLost));
+    assert_eq!(
+        node.complete(expired, json!("late")).await,
+        Err(ErrorCode::ClaimLost)
+    );
 }
 
 #[tokio::test]
 async fn a_daily_schedule_starts_one_task_each_morning_in_its_time_zone() {
     let node = TestNode::start().await;
-    node.schedule("digest", json!({ "cron": "0 8 * * *", "time_zone": "Europe/Berlin" })).await;
+    node.schedule(
+        "digest",
+        json!({ "cron": "0 8 * * *", "time_zone": "Europe/Berlin" }),
+    )
+    .await;
     for until_morning in [7 * HOUR, DAY, DAY] {
         node.advance(until_morning - 1).await;
         assert_eq!(node.claim().await, None);
         node.advance(1).await;
-        node.complete(node.claim().await.unwrap(), json!("sent")).await.unwrap();
+        node.complete(node.claim().await.unwrap(), json!("sent"))
+            .await
+            .unwrap();
     }
 }
 
 #[tokio::test]
 async fn a_rate_rule_keeps_a_task_queued_until_its_window_has_passed() {
     let node = TestNode::start().await;
-    node.set_rule("hourly", json!({ "use": { "tasks": 1 }, "every_ms": HOUR })).await;
+    node.set_rule("hourly", json!({ "use": { "tasks": 1 }, "every_ms": HOUR }))
+        .await;
     node.submit(json!({})).await;
     let second = node.submit(json!({})).await;
-    node.complete(node.claim().await.unwrap(), json!("first")).await.unwrap();
+    node.complete(node.claim().await.unwrap(), json!("first"))
+        .await
+        .unwrap();
     node.advance(HOUR - 1).await;
     assert_eq!(node.claim().await, None);
     node.advance(5 * MINUTE).await;
-    assert_eq!(node.claim().await, Some(Claim { task: second, attempt: 1 }));
+    assert_eq!(
+        node.claim().await,
+        Some(Claim {
+            task: second,
+            attempt: 1
+        })
+    );
 }

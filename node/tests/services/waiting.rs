@@ -17,7 +17,16 @@ fn waiting_record(number: u32, kind: &str, awaited: &str, id: &Value) -> Value {
 
 async fn add_child(node: &TestNode, parent: Claim) -> TaskId {
     let request = parse(&json!({ "capability": "code", "parent_task_id": parent.task }));
-    Box::pin(node.core.tasks.submitter.create(&node.provider, request, None)).await.unwrap().task.id
+    Box::pin(
+        node.core
+            .tasks
+            .submitter
+            .create(&node.provider, request, None),
+    )
+    .await
+    .unwrap()
+    .task
+    .id
 }
 
 #[tokio::test]
@@ -41,8 +50,14 @@ async fn outcomes_have_the_time_of_a_childs_end_and_of_a_questions_expiry() {
 
     let page = json!(node.store.step_records(parent.task, 0, true).await.unwrap());
     let ended_at = node.store.task(child.task).await.unwrap().ended_at.unwrap();
-    assert_eq!(page["records"][0]["outcome"]["completed_at"], json!(ended_at));
-    assert_eq!(page["records"][1]["answered_at"], json!(began.plus_ms(MINUTE as i64)));
+    assert_eq!(
+        page["records"][0]["outcome"]["completed_at"],
+        json!(ended_at)
+    );
+    assert_eq!(
+        page["records"][1]["answered_at"],
+        json!(began.plus_ms(MINUTE as i64))
+    );
 }
 
 #[tokio::test]
@@ -54,7 +69,13 @@ async fn a_child_counts_as_queued_only_while_it_or_a_task_that_it_waits_for_cann
     let queued = async || node.store.queued_children(parent.task).await.unwrap();
 
     let id = add_child(&node, parent).await;
-    assert_eq!(queued().await, QueuedChildren { for_worker: vec![id], for_rule: vec![] });
+    assert_eq!(
+        queued().await,
+        QueuedChildren {
+            for_worker: vec![id],
+            for_rule: vec![]
+        }
+    );
     let child = node.claim().await.unwrap();
     let grandchild = add_child(&node, child).await;
     assert_eq!(queued().await, QueuedChildren::default());
@@ -62,7 +83,13 @@ async fn a_child_counts_as_queued_only_while_it_or_a_task_that_it_waits_for_cann
     node.set_rule("two", json!({ "running": 1 })).await;
     node.park(child, json!({ "tasks": [grandchild] })).await;
     assert_eq!(node.claim().await, None);
-    assert_eq!(queued().await, QueuedChildren { for_worker: vec![], for_rule: vec![id] });
+    assert_eq!(
+        queued().await,
+        QueuedChildren {
+            for_worker: vec![],
+            for_rule: vec![id]
+        }
+    );
 }
 
 #[tokio::test]
@@ -71,11 +98,14 @@ async fn a_steering_message_wakes_a_task_that_listens_even_if_it_came_before_the
     let task = node.submit(json!({})).await;
     let client = principal(&node.client);
     let steer = async || {
-        let sending = node.core.tasks.replies.send_message(Requester::Account(&client), task, "stop".into());
+        let sending =
+            node.core
+                .tasks
+                .replies
+                .send_message(Requester::Account(&client), task, "stop".into());
         Box::pin(sending).await.unwrap()
     };
-    let release =
-        |listens: bool| json!({ "sleep_ms": HOUR, "wake_at_first": true, "wake_at_message": listens });
+    let release = |listens: bool| json!({ "sleep_ms": HOUR, "wake_at_first": true, "wake_at_message": listens });
 
     let first = node.claim().await.unwrap();
     steer().await;

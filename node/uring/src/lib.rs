@@ -42,24 +42,41 @@ mod tests {
     fn with_io_uring_each_socket_gets_its_own_bytes_and_its_own_result() {
         probe().expect("this test needs io_uring, which this kernel or container forbids");
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let pair =
-            |_| (TcpStream::connect(listener.local_addr().unwrap()).unwrap(), listener.accept().unwrap().0);
+        let pair = |_| {
+            (
+                TcpStream::connect(listener.local_addr().unwrap()).unwrap(),
+                listener.accept().unwrap().0,
+            )
+        };
         let mut pairs: Vec<(TcpStream, TcpStream)> = (0..300).map(pair).collect();
         let (full, closed) = (7, 200);
         pairs[closed].0.shutdown(Shutdown::Write).unwrap();
         pairs[full].0.set_nonblocking(true).unwrap();
         // The buffers grow for a while after they first fill.
-        while (0..).take_while(|_| pairs[full].0.write(&[0; 65_536]).is_ok()).count() > 0 {
+        while (0..)
+            .take_while(|_| pairs[full].0.write(&[0; 65_536]).is_ok())
+            .count()
+            > 0
+        {
             std::thread::sleep(std::time::Duration::from_millis(300));
         }
-        let texts: Vec<String> = (0..pairs.len()).map(|number| format!("to {number}")).collect();
-        let sends: Vec<_> =
-            pairs.iter().zip(&texts).map(|(pair, text)| (pair.0.as_fd(), text.as_bytes())).collect();
+        let texts: Vec<String> = (0..pairs.len())
+            .map(|number| format!("to {number}"))
+            .collect();
+        let sends: Vec<_> = pairs
+            .iter()
+            .zip(&texts)
+            .map(|(pair, text)| (pair.0.as_fd(), text.as_bytes()))
+            .collect();
         let results = send_all(&sends);
         assert_eq!(results.len(), pairs.len());
         for (number, result) in results.into_iter().enumerate() {
             if number == full || number == closed {
-                let kind = if number == full { io::ErrorKind::WouldBlock } else { io::ErrorKind::BrokenPipe };
+                let kind = if number == full {
+                    io::ErrorKind::WouldBlock
+                } else {
+                    io::ErrorKind::BrokenPipe
+                };
                 assert_eq!(result.unwrap_err().kind(), kind);
                 continue;
             }

@@ -15,7 +15,11 @@ thread_local! {
 
 pub fn open() -> io::Result<IoUring> {
     // Kernels before 6.1 refuse these flags. With them, completions take no lock and interrupt nobody.
-    IoUring::builder().setup_single_issuer().setup_defer_taskrun().setup_submit_all().build(ENTRIES)
+    IoUring::builder()
+        .setup_single_issuer()
+        .setup_defer_taskrun()
+        .setup_submit_all()
+        .build(ENTRIES)
 }
 
 pub fn send_all(sends: &[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>> {
@@ -46,7 +50,10 @@ fn submit(
         // A longer buffer is a partial write.
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
         let send = opcode::Send::new(types::Fd(socket.as_raw_fd()), bytes.as_ptr(), length);
-        let entry = send.flags(libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL).build().user_data(queued as u64);
+        let entry = send
+            .flags(libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL)
+            .build()
+            .user_data(queued as u64);
         #[allow(unsafe_code)]
         // SAFETY: the socket and its bytes are borrowed until this function returns. It does so only after every entry
         // that the kernel took has completed, and the caller closes a ring that still holds any other.

@@ -47,13 +47,19 @@ impl Part {
     #[must_use]
     pub fn merge(parts: Vec<Self>) -> Self {
         let mut total: u64 = parts.iter().map(|part| part.total).sum();
-        let mut rows = highest(parts.into_iter().flat_map(|part| part.rows).collect(), None, usize::MAX);
+        let mut rows = highest(
+            parts.into_iter().flat_map(|part| part.rows).collect(),
+            None,
+            usize::MAX,
+        );
         rows.dedup_by(|(key, row), (kept_key, kept)| {
             if key != kept_key {
                 return false;
             }
             match (row, kept) {
-                (LiveRow::Channel(row), LiveRow::Channel(kept)) => kept.subscribers += row.subscribers,
+                (LiveRow::Channel(row), LiveRow::Channel(kept)) => {
+                    kept.subscribers += row.subscribers
+                }
                 (LiveRow::Pool(row), LiveRow::Pool(kept)) => {
                     kept.workers += row.workers;
                     kept.free_slots += row.free_slots;
@@ -97,7 +103,10 @@ impl PoolRow {
 
     /// Adds a worker's name. A process with several sockets is listed once.
     pub fn add_name(&mut self, name: &str) {
-        if let Err(index) = self.names.binary_search_by(|known| known.as_str().cmp(name)) {
+        if let Err(index) = self
+            .names
+            .binary_search_by(|known| known.as_str().cmp(name))
+        {
             self.names.insert(index, name.to_owned());
             self.names.truncate(Self::NAMES_MAX);
         }
@@ -174,16 +183,28 @@ mod tests {
 
     #[test]
     fn paging_over_several_nodes_gives_each_row_once_with_all_its_subscribers() {
-        let channel = ChannelRow { app_id: AppId::from_bytes([1; 16]), name: String::new(), subscribers: 1 };
+        let channel = ChannelRow {
+            app_id: AppId::from_bytes([1; 16]),
+            name: String::new(),
+            subscribers: 1,
+        };
         let (mut below, mut seen) = (None, Vec::new());
         for _ in 0..4 {
             let part = |keys: &[u8]| {
-                let rows = keys.iter().map(|key| ([*key; 16], LiveRow::Channel(channel.clone()))).collect();
-                Part { total: keys.len() as u64, rows: highest(rows, below, 2) }
+                let rows = keys
+                    .iter()
+                    .map(|key| ([*key; 16], LiveRow::Channel(channel.clone())))
+                    .collect();
+                Part {
+                    total: keys.len() as u64,
+                    rows: highest(rows, below, 2),
+                }
             };
             let merged = Part::merge(vec![part(&[1, 5, 3, 4]), part(&[3, 2]), part(&[5, 3])]);
             for (key, row) in merged.rows.into_iter().take(2) {
-                let LiveRow::Channel(row) = row else { unreachable!() };
+                let LiveRow::Channel(row) = row else {
+                    unreachable!()
+                };
                 seen.push((key[0], row.subscribers));
                 below = Some(key);
             }

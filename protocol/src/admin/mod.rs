@@ -73,7 +73,12 @@ pub struct Listing {
 }
 
 impl Listing {
-    const fn new(list: List, name: &'static str, title: &'static str, searches: &'static str) -> Self {
+    const fn new(
+        list: List,
+        name: &'static str,
+        title: &'static str,
+        searches: &'static str,
+    ) -> Self {
         Self {
             list,
             name,
@@ -91,39 +96,64 @@ impl Listing {
     }
 
     const fn by_capability(self) -> Self {
-        Self { by_capability: true, ..self }
+        Self {
+            by_capability: true,
+            ..self
+        }
     }
 
     const fn by_selection(self) -> Self {
-        Self { by_selection: true, ..self }
+        Self {
+            by_selection: true,
+            ..self
+        }
     }
 
     const fn without_agents(self) -> Self {
-        Self { by_agent: false, ..self }
+        Self {
+            by_agent: false,
+            ..self
+        }
     }
 }
 
-pub const AGENTS: Listing =
-    Listing::new(List::Stored(StoredList::Agents), "agents", "Agents", "Name, DID or id")
-        .statuses(&["online", "offline", "active", "inactive", "draft", "suspended", "banned"])
-        .by_capability();
-pub const TASKS: Listing =
-    Listing::new(List::Stored(StoredList::Tasks), "tasks", "Tasks", "End user, task id or hiring id")
-        .statuses(&[
-            "open",
-            "waiting",
-            "parked",
-            "held",
-            "stuck",
-            "dead_letter",
-            "pending",
-            "in_progress",
-            "completed",
-            "failed",
-            "cancelled",
-        ])
-        .by_capability()
-        .by_selection();
+pub const AGENTS: Listing = Listing::new(
+    List::Stored(StoredList::Agents),
+    "agents",
+    "Agents",
+    "Name, DID or id",
+)
+.statuses(&[
+    "online",
+    "offline",
+    "active",
+    "inactive",
+    "draft",
+    "suspended",
+    "banned",
+])
+.by_capability();
+pub const TASKS: Listing = Listing::new(
+    List::Stored(StoredList::Tasks),
+    "tasks",
+    "Tasks",
+    "End user, task id or hiring id",
+)
+.statuses(&[
+    "open",
+    "waiting",
+    "parked",
+    "held",
+    "stuck",
+    "dead_letter",
+    "pending",
+    "in_progress",
+    "completed",
+    "failed",
+    "cancelled",
+])
+.by_capability()
+.by_selection();
 pub const FAILURES: Listing = Listing::new(
     List::Stored(StoredList::Failures),
     "failures",
@@ -134,21 +164,35 @@ pub const FAILURES: Listing = Listing::new(
 .by_selection();
 pub const RULES: Listing =
     Listing::new(List::Stored(StoredList::Rules), "rules", "Rules", "Name").without_agents();
-pub const SCHEDULES: Listing =
-    Listing::new(List::Stored(StoredList::Schedules), "schedules", "Schedules", "Name, end user or id")
-        .statuses(&["active", "paused", "ended"]);
-pub const QUEUES: Listing = Listing::new(List::Stored(StoredList::Queues), "queues", "Queues", "Capability");
-pub const MESSAGES: Listing =
-    Listing::new(List::Stored(StoredList::Messages), "messages", "Messages", "Type or id").statuses(&[
-        "waiting",
-        "dead_letter",
-        "queued",
-        "delivered",
-        "acknowledged",
-        "rejected",
-        "failed",
-        "expired",
-    ]);
+pub const SCHEDULES: Listing = Listing::new(
+    List::Stored(StoredList::Schedules),
+    "schedules",
+    "Schedules",
+    "Name, end user or id",
+)
+.statuses(&["active", "paused", "ended"]);
+pub const QUEUES: Listing = Listing::new(
+    List::Stored(StoredList::Queues),
+    "queues",
+    "Queues",
+    "Capability",
+);
+pub const MESSAGES: Listing = Listing::new(
+    List::Stored(StoredList::Messages),
+    "messages",
+    "Messages",
+    "Type or id",
+)
+.statuses(&[
+    "waiting",
+    "dead_letter",
+    "queued",
+    "delivered",
+    "acknowledged",
+    "rejected",
+    "failed",
+    "expired",
+]);
 pub const NEGOTIATIONS: Listing = Listing::new(
     List::Stored(StoredList::Negotiations),
     "negotiations",
@@ -156,36 +200,86 @@ pub const NEGOTIATIONS: Listing = Listing::new(
     "Negotiation or agreement id",
 )
 .statuses(&["open", "accepted", "rejected", "expired"]);
-pub const BALANCES: Listing =
-    Listing::new(List::Stored(StoredList::Balances), "balances", "Balances", "Agent or user id");
-pub const TRANSACTIONS: Listing =
-    Listing::new(List::Stored(StoredList::Transactions), "transactions", "Transactions", "Reference or id");
-pub const PAYMENT_CHANNELS: Listing =
-    Listing::new(List::Stored(StoredList::PaymentChannels), "payment-channels", "Payment channels", "Id")
-        .statuses(&["pending", "open", "disputed", "closed", "expired", "cancelled"]);
-pub const WEBHOOKS: Listing =
-    Listing::new(List::Stored(StoredList::Webhooks), "webhooks", "Webhooks", "URL or id")
-        .statuses(&["active", "failing", "disabled"]);
-pub const KEYS: Listing =
-    Listing::new(List::Stored(StoredList::Keys), "keys", "Keys and tokens", "Label or id");
-pub const APPS: Listing =
-    Listing::new(List::Stored(StoredList::Apps), "apps", "Apps", "App or user id").without_agents();
-pub const APP_KEYS: Listing =
-    Listing::new(List::Stored(StoredList::AppKeys), "app-keys", "App keys", "Key or app id").without_agents();
-pub const INSTANCES: Listing =
-    Listing::new(List::Stored(StoredList::Instances), "instances", "Instances", "Part of class/name")
-        .without_agents();
-pub const STORAGE: Listing =
-    Listing::new(List::Stored(StoredList::Storage), "storage", "Storage", "User's name or id")
-        .without_agents();
+pub const BALANCES: Listing = Listing::new(
+    List::Stored(StoredList::Balances),
+    "balances",
+    "Balances",
+    "Agent or user id",
+);
+pub const TRANSACTIONS: Listing = Listing::new(
+    List::Stored(StoredList::Transactions),
+    "transactions",
+    "Transactions",
+    "Reference or id",
+);
+pub const PAYMENT_CHANNELS: Listing = Listing::new(
+    List::Stored(StoredList::PaymentChannels),
+    "payment-channels",
+    "Payment channels",
+    "Id",
+)
+.statuses(&[
+    "pending",
+    "open",
+    "disputed",
+    "closed",
+    "expired",
+    "cancelled",
+]);
+pub const WEBHOOKS: Listing = Listing::new(
+    List::Stored(StoredList::Webhooks),
+    "webhooks",
+    "Webhooks",
+    "URL or id",
+)
+.statuses(&["active", "failing", "disabled"]);
+pub const KEYS: Listing = Listing::new(
+    List::Stored(StoredList::Keys),
+    "keys",
+    "Keys and tokens",
+    "Label or id",
+);
+pub const APPS: Listing = Listing::new(
+    List::Stored(StoredList::Apps),
+    "apps",
+    "Apps",
+    "App or user id",
+)
+.without_agents();
+pub const APP_KEYS: Listing = Listing::new(
+    List::Stored(StoredList::AppKeys),
+    "app-keys",
+    "App keys",
+    "Key or app id",
+)
+.without_agents();
+pub const INSTANCES: Listing = Listing::new(
+    List::Stored(StoredList::Instances),
+    "instances",
+    "Instances",
+    "Part of class/name",
+)
+.without_agents();
+pub const STORAGE: Listing = Listing::new(
+    List::Stored(StoredList::Storage),
+    "storage",
+    "Storage",
+    "User's name or id",
+)
+.without_agents();
 pub const CONNECTIONS: Listing = Listing::new(
     List::Live(LiveList::Connections),
     "connections",
     "Connections",
     "Address, topic, node, peer or id",
 );
-pub const CHANNELS: Listing =
-    Listing::new(List::Live(LiveList::Channels), "channels", "Channels", "Name or app id").without_agents();
+pub const CHANNELS: Listing = Listing::new(
+    List::Live(LiveList::Channels),
+    "channels",
+    "Channels",
+    "Name or app id",
+)
+.without_agents();
 pub const ALERTS: Listing = Listing::new(List::Live(LiveList::Alerts), "alerts", "Alerts", "Type");
 pub const NODES: Listing =
     Listing::new(List::Live(LiveList::Nodes), "nodes", "Nodes", "Name").without_agents();
@@ -249,26 +343,41 @@ impl Filter {
     /// Everything that a user, or the operator, may see.
     #[must_use]
     pub fn all(user: Option<UserId>) -> Self {
-        Self { user, ..Self::default() }
+        Self {
+            user,
+            ..Self::default()
+        }
     }
 
     /// # Errors
     /// A filter does not apply to this list, or its value does not fit.
-    pub fn read(listing: &Listing, user: Option<UserId>, typed: Typed<'_>) -> Result<Self, Refusal> {
-        let invalid =
-            |field: &'static str, message: String| Refusal::field(ErrorCode::InvalidPayload, field, message);
+    pub fn read(
+        listing: &Listing,
+        user: Option<UserId>,
+        typed: Typed<'_>,
+    ) -> Result<Self, Refusal> {
+        let invalid = |field: &'static str, message: String| {
+            Refusal::field(ErrorCode::InvalidPayload, field, message)
+        };
         let given = |field, text: Option<&str>, applies: bool| match text.map(str::trim) {
             None | Some("") => Ok(None),
             Some(_) if !applies => Err(invalid(field, "this list has no such filter".into())),
-            Some(text) if text.len() > TEXT_BYTES_MAX || text.contains('\0') => {
-                Err(invalid(field, format!("must have at most {TEXT_BYTES_MAX} bytes, without U+0000")))
-            }
+            Some(text) if text.len() > TEXT_BYTES_MAX || text.contains('\0') => Err(invalid(
+                field,
+                format!("must have at most {TEXT_BYTES_MAX} bytes, without U+0000"),
+            )),
             Some(text) => Ok(Some(text.to_owned())),
         };
         let status = given("status", typed.status, !listing.statuses.is_empty())?;
         let status = status.map(|status| status.to_lowercase().replace([' ', '-'], "_"));
-        if status.as_deref().is_some_and(|status| !listing.statuses.contains(&status)) {
-            return Err(invalid("status", format!("must be one of {}", listing.statuses.join(", "))));
+        if status
+            .as_deref()
+            .is_some_and(|status| !listing.statuses.contains(&status))
+        {
+            return Err(invalid(
+                "status",
+                format!("must be one of {}", listing.statuses.join(", ")),
+            ));
         }
         let agent = given("agent_id", typed.agent_id, listing.by_agent)?.map(|id| id.parse());
         Ok(Self {
@@ -287,13 +396,20 @@ impl Filter {
     #[must_use]
     pub fn id(&self) -> Option<[u8; 16]> {
         let text = self.text.as_deref()?;
-        Uuid::try_parse(text).map(Uuid::into_bytes).ok().or_else(|| named(text).map(|key| *key.as_bytes()))
+        Uuid::try_parse(text)
+            .map(Uuid::into_bytes)
+            .ok()
+            .or_else(|| named(text).map(|key| *key.as_bytes()))
     }
 
     /// Whether one of `fields` contains the search text, in any letter case.
     pub fn matches<'a>(&self, fields: impl IntoIterator<Item = &'a str>) -> bool {
-        let Some(text) = self.text.as_deref().map(str::to_lowercase) else { return true };
-        fields.into_iter().any(|field| field.to_lowercase().contains(&text))
+        let Some(text) = self.text.as_deref().map(str::to_lowercase) else {
+            return true;
+        };
+        fields
+            .into_iter()
+            .any(|field| field.to_lowercase().contains(&text))
     }
 }
 
@@ -311,7 +427,12 @@ pub struct AgentRef {
 
 impl From<AgentId> for AgentRef {
     fn from(id: AgentId) -> Self {
-        Self { id, name: None, online: None, own: false }
+        Self {
+            id,
+            name: None,
+            online: None,
+            own: false,
+        }
     }
 }
 
@@ -353,7 +474,12 @@ mod tests {
     #[test]
     fn filters_are_read_as_people_type_them() {
         let q = Some(" 0A0A0A0A-0A0A-0A0A-0A0A-0A0A0A0A0A0A\n");
-        let typed = Typed { q, status: Some(" In Progress"), agent_id: Some(""), capability: None };
+        let typed = Typed {
+            q,
+            status: Some(" In Progress"),
+            agent_id: Some(""),
+            capability: None,
+        };
         let filter = Filter::read(&TASKS, None, typed).unwrap();
         assert_eq!(
             (filter.id(), filter.status.as_deref(), filter.agent),
@@ -363,10 +489,51 @@ mod tests {
 
     #[test]
     fn a_filter_that_cannot_apply_is_refused_by_name() {
-        let field = |listing, typed| Filter::read(listing, None, typed).unwrap_err().field.unwrap();
-        assert_eq!(field(&TASKS, Typed { status: Some("online"), ..Typed::default() }), "status");
-        assert_eq!(field(&KEYS, Typed { capability: Some("code"), ..Typed::default() }), "capability");
-        assert_eq!(field(&KEYS, Typed { agent_id: Some("coder"), ..Typed::default() }), "agent_id");
-        assert_eq!(field(&KEYS, Typed { q: Some("a\0"), ..Typed::default() }), "q");
+        let field = |listing, typed| {
+            Filter::read(listing, None, typed)
+                .unwrap_err()
+                .field
+                .unwrap()
+        };
+        assert_eq!(
+            field(
+                &TASKS,
+                Typed {
+                    status: Some("online"),
+                    ..Typed::default()
+                }
+            ),
+            "status"
+        );
+        assert_eq!(
+            field(
+                &KEYS,
+                Typed {
+                    capability: Some("code"),
+                    ..Typed::default()
+                }
+            ),
+            "capability"
+        );
+        assert_eq!(
+            field(
+                &KEYS,
+                Typed {
+                    agent_id: Some("coder"),
+                    ..Typed::default()
+                }
+            ),
+            "agent_id"
+        );
+        assert_eq!(
+            field(
+                &KEYS,
+                Typed {
+                    q: Some("a\0"),
+                    ..Typed::default()
+                }
+            ),
+            "q"
+        );
     }
 }

@@ -29,10 +29,20 @@ pub struct TaskPayment {
 impl TaskPayment {
     /// `None` for a task that costs nothing. `amount` is its price or its `up_to`.
     #[must_use]
-    pub fn of(amount: Option<Amount>, escrow: Escrow, record: Option<&QueueRecord>) -> Option<Self> {
+    pub fn of(
+        amount: Option<Amount>,
+        escrow: Escrow,
+        record: Option<&QueueRecord>,
+    ) -> Option<Self> {
         let amount = amount.filter(|amount| *amount > Amount::ZERO)?;
-        let charged = record.and_then(|record| record.charges).map(|charges| charges.charged);
-        let paid = charged.unwrap_or(if escrow == Escrow::Released { amount } else { Amount::ZERO });
+        let charged = record
+            .and_then(|record| record.charges)
+            .map(|charges| charges.charged);
+        let paid = charged.unwrap_or(if escrow == Escrow::Released {
+            amount
+        } else {
+            Amount::ZERO
+        });
         let (held, refunded) = match escrow {
             Escrow::None => (Amount::ZERO, Amount::ZERO),
             Escrow::Held => (amount.saturating_sub(paid), Amount::ZERO),

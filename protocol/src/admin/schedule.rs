@@ -35,18 +35,25 @@ impl ScheduleRow {
     pub fn new(schedule: &Schedule, conversation_id: Option<ConversationId>) -> Self {
         // A damaged schedule is listed too, so that it can be deleted.
         let task = schedule.definition.task().unwrap_or_default();
-        let target = json!({ "capability": task.capability, "provider_agent_id": task.provider_agent_id });
+        let target =
+            json!({ "capability": task.capability, "provider_agent_id": task.provider_agent_id });
         let status = match schedule.next {
             _ if schedule.is_paused => "paused",
             Some(_) => "active",
             None => "ended",
         };
         Self {
-            view: ScheduleView { task: Json::of(&target), ..schedule.view() },
+            view: ScheduleView {
+                task: Json::of(&target),
+                ..schedule.view()
+            },
             client: schedule.owner.client.into(),
             status: status.into(),
             timing: in_words(&schedule.definition.timing),
-            preview: task.input.map(|input| first_words(input.as_str(), PREVIEW_CHARS)).unwrap_or_default(),
+            preview: task
+                .input
+                .map(|input| first_words(input.as_str(), PREVIEW_CHARS))
+                .unwrap_or_default(),
             conversation_id,
         }
     }
@@ -54,7 +61,10 @@ impl ScheduleRow {
 
 fn in_words(timing: &Timing) -> String {
     match timing {
-        Timing::Cron { expression, time_zone } => {
+        Timing::Cron {
+            expression,
+            time_zone,
+        } => {
             let times = time_of_day(expression).unwrap_or_else(|| format!("cron {expression}"));
             format!("{times} ({time_zone})")
         }
@@ -72,12 +82,22 @@ fn time_of_day(expression: &str) -> Option<String> {
         [minute, hour, "*", "*", "1-5" | "mon-fri"] => (minute, hour, "Monday to Friday"),
         _ => return None,
     };
-    Some(format!("{days} at {:02}:{:02}", hour.parse::<u8>().ok()?, minute.parse::<u8>().ok()?))
+    Some(format!(
+        "{days} at {:02}:{:02}",
+        hour.parse::<u8>().ok()?,
+        minute.parse::<u8>().ok()?
+    ))
 }
 
 fn exact_duration(mut ms: i64) -> String {
     let mut parts = Vec::new();
-    for (unit, unit_ms) in [("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000), ("ms", 1)] {
+    for (unit, unit_ms) in [
+        ("d", 86_400_000),
+        ("h", 3_600_000),
+        ("min", 60_000),
+        ("s", 1_000),
+        ("ms", 1),
+    ] {
         if ms >= unit_ms {
             parts.push(format!("{} {unit}", ms / unit_ms));
             ms %= unit_ms;
@@ -92,7 +112,10 @@ mod tests {
 
     #[test]
     fn a_timing_is_put_into_words_only_where_they_are_exact() {
-        let cron = |expression: &str| Timing::Cron { expression: expression.into(), time_zone: "UTC".into() };
+        let cron = |expression: &str| Timing::Cron {
+            expression: expression.into(),
+            time_zone: "UTC".into(),
+        };
         for (timing, words) in [
             (cron("5 8 * * *"), "daily at 08:05 (UTC)"),
             (cron("30 17 * * MON-FRI"), "Monday to Friday at 17:30 (UTC)"),

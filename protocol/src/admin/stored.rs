@@ -11,8 +11,8 @@ use crate::agents::agent::AgentStatus;
 use crate::agents::handlers::Handlers;
 use crate::base::amount::Amount;
 use crate::base::ids::{
-    AgentId, AgreementId, AppId, ConversationId, CredentialId, LedgerEntryId, MessageId, NegotiationId,
-    PaymentChannelId, TaskId, UserId, WebhookId,
+    AgentId, AgreementId, AppId, ConversationId, CredentialId, LedgerEntryId, MessageId,
+    NegotiationId, PaymentChannelId, TaskId, UserId, WebhookId,
 };
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
@@ -53,7 +53,9 @@ impl StoredRow {
             Self::Task(task) => task.provider.iter_mut().chain([&mut task.client]).collect(),
             Self::Schedule(schedule) => vec![&mut schedule.client],
             Self::Message(message) => vec![&mut message.from, &mut message.to],
-            Self::Negotiation(negotiation) => vec![&mut negotiation.client, &mut negotiation.provider],
+            Self::Negotiation(negotiation) => {
+                vec![&mut negotiation.client, &mut negotiation.provider]
+            }
             Self::PaymentChannel(channel) => vec![&mut channel.agent_a, &mut channel.agent_b],
             Self::Webhook(webhook) => webhook.agent.iter_mut().collect(),
             _ => Vec::new(),

@@ -97,7 +97,10 @@ impl Scopes {
     /// The scopes by name.
     #[must_use]
     pub fn list(self) -> Vec<Scope> {
-        [Scope::Connect, Scope::Read, Scope::Write].into_iter().filter(|scope| self.allows(*scope)).collect()
+        [Scope::Connect, Scope::Read, Scope::Write]
+            .into_iter()
+            .filter(|scope| self.allows(*scope))
+            .collect()
     }
 
     const fn bit(scope: Scope) -> u8 {
@@ -220,7 +223,9 @@ impl Secret {
     pub fn presented(text: &str) -> Option<Self> {
         let text = without_wrapping(text);
         let text = match text.split_once(char::is_whitespace) {
-            Some((scheme, secret)) if scheme.eq_ignore_ascii_case("bearer") => without_wrapping(secret),
+            Some((scheme, secret)) if scheme.eq_ignore_ascii_case("bearer") => {
+                without_wrapping(secret)
+            }
             _ => text,
         };
         (!text.is_empty() && text.len() <= SECRET_BYTES_MAX).then(|| Self(text.to_owned()))
@@ -229,7 +234,9 @@ impl Secret {
     /// Whether the secret has the format of a secret that Muster generates.
     #[must_use]
     pub fn has_muster_format(&self) -> bool {
-        let made = ["ap_", "as_", "op_", "st_"].iter().find_map(|prefix| self.0.strip_prefix(prefix));
+        let made = ["ap_", "as_", "op_", "st_"]
+            .iter()
+            .find_map(|prefix| self.0.strip_prefix(prefix));
         made.is_some_and(|made| {
             made.len() == BASE62_DIGITS && made.bytes().all(|digit| digit.is_ascii_alphanumeric())
         })
@@ -267,9 +274,12 @@ const UNGUESSABLE_CHARS_MIN: usize = 20;
 /// Strips surrounding whitespace, byte order marks and a pair of quotes.
 #[must_use]
 pub fn without_wrapping(text: &str) -> &str {
-    let is_blank = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '\u{feff}' | '\u{200b}');
+    let is_blank =
+        |c: char| c.is_whitespace() || c.is_control() || matches!(c, '\u{feff}' | '\u{200b}');
     let text = text.trim_matches(is_blank);
-    let quoted = ['"', '\''].iter().find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
+    let quoted = ['"', '\'']
+        .iter()
+        .find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
     quoted.map_or(text, |inner| inner.trim_matches(is_blank))
 }
 /// Digits of 32 bytes in base 62.
@@ -335,8 +345,10 @@ impl Principal {
         if self.scopes.allows(scope) {
             return Ok(());
         }
-        let message =
-            format!("this request requires a credential with the scope {}", Json::of(&scope).as_str());
+        let message = format!(
+            "this request requires a credential with the scope {}",
+            Json::of(&scope).as_str()
+        );
         Err(Refusal::saying(ErrorCode::Forbidden, message))
     }
 }
@@ -352,7 +364,11 @@ pub fn check_name(name: &str, limits: &Limits) -> Result<(), Refusal> {
     if fits {
         return Ok(());
     }
-    Err(limit!(limits, name_chars_max).missed_by(ErrorCode::InvalidPayload, "name", "printable characters"))
+    Err(limit!(limits, name_chars_max).missed_by(
+        ErrorCode::InvalidPayload,
+        "name",
+        "printable characters",
+    ))
 }
 
 #[cfg(test)]
@@ -365,11 +381,18 @@ mod tests {
         assert_eq!(key.reveal().len(), 3 + BASE62_DIGITS);
         assert!(key.reveal().starts_with("ap_"));
         assert!(key.reveal()[3..].bytes().all(|b| b.is_ascii_alphanumeric()));
-        assert_ne!(key.hash(), Secret::generate(CredentialKind::AgentKey, [0xFE; 32]).hash());
+        assert_ne!(
+            key.hash(),
+            Secret::generate(CredentialKind::AgentKey, [0xFE; 32]).hash()
+        );
         assert_eq!(key.hash(), SecretHash::of(key.reveal()));
         let mut one = [0; 32];
         one[31] = 62;
-        assert!(Secret::generate(CredentialKind::Session, one).reveal().ends_with("010"));
+        assert!(
+            Secret::generate(CredentialKind::Session, one)
+                .reveal()
+                .ends_with("010")
+        );
     }
 
     #[test]
@@ -402,8 +425,16 @@ mod tests {
         for other in ["ap x", "\"ap_x", "ap_x'", "\"", "ap_x\\n"] {
             assert_ne!(Secret::presented(other), key, "{other:?}");
         }
-        assert!(Secret::presented("op_choose_me_longer").unwrap().is_guessable());
-        assert!(!Secret::presented("op_choose_me_longer!").unwrap().is_guessable());
+        assert!(
+            Secret::presented("op_choose_me_longer")
+                .unwrap()
+                .is_guessable()
+        );
+        assert!(
+            !Secret::presented("op_choose_me_longer!")
+                .unwrap()
+                .is_guessable()
+        );
     }
 
     #[test]

@@ -118,7 +118,12 @@ impl Agent {
     pub fn with_prices(self, default_price: Option<Amount>, handlers: Handlers) -> Self {
         let own = default_price.unwrap_or_else(|| self.default_price());
         let base_price = own.max(handlers.highest_price());
-        Self { base_price, own_base_price: (own != base_price).then_some(own), handlers, ..self }
+        Self {
+            base_price,
+            own_base_price: (own != base_price).then_some(own),
+            handlers,
+            ..self
+        }
     }
 
     /// Whether it is the agent `id`, or has that agent's `owner`.
@@ -129,7 +134,10 @@ impl Agent {
 
     #[must_use]
     pub const fn viewer(&self) -> Viewer {
-        Viewer { agent: Some(self.id), owner: self.owner }
+        Viewer {
+            agent: Some(self.id),
+            owner: self.owner,
+        }
     }
 
     /// Whether `viewer` can see this agent.
@@ -147,7 +155,10 @@ impl Agent {
 
 /// See [`Agent::reputation`].
 #[must_use]
-#[allow(clippy::cast_precision_loss, reason = "counts of tasks stay far below 2^53")]
+#[allow(
+    clippy::cast_precision_loss,
+    reason = "counts of tasks stay far below 2^53"
+)]
 pub fn reputation(completed: u64, failed: u64) -> f64 {
     let share = (completed as f64 + 1.0) / (completed as f64 + failed as f64 + 2.0);
     (share * REPUTATION_MAX * 100.0).round() / 100.0
@@ -200,7 +211,11 @@ impl Registration {
         check_capabilities(&self.capabilities, limits)?;
         let metadata = self.metadata.unwrap_or_else(Json::empty_object);
         let metadata = merge_metadata(&Json::empty_object(), &metadata, limits)?;
-        let public_key = self.public_key.as_deref().map(PublicKey::parse).transpose()?;
+        let public_key = self
+            .public_key
+            .as_deref()
+            .map(PublicKey::parse)
+            .transpose()?;
         let protocol_versions = match self.protocol_versions {
             None => Version::DEFAULT.to_vec(),
             Some(versions) => read_declared(&versions)?,
@@ -236,20 +251,38 @@ impl Registration {
 /// # Errors
 /// It is not of that form, or too long.
 pub fn check_did(did: &str, limits: &Limits) -> Result<(), Refusal> {
-    let refuse = || Refusal::field(ErrorCode::InvalidPayload, "did", "must have the form did:<method>:<id>");
+    let refuse = || {
+        Refusal::field(
+            ErrorCode::InvalidPayload,
+            "did",
+            "must have the form did:<method>:<id>",
+        )
+    };
     let mut parts = did.splitn(3, ':');
     let (Some("did"), Some(method), Some(id)) = (parts.next(), parts.next(), parts.next()) else {
         return Err(refuse());
     };
-    let method_fits =
-        !method.is_empty() && method.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
+    let method_fits = !method.is_empty()
+        && method
+            .bytes()
+            .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
     let id_fits = !id.is_empty()
         && !id.ends_with(':')
-        && id.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_' | b':' | b'%'));
+        && id
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_' | b':' | b'%'));
     if did.len() > limits.did_bytes_max {
-        return Err(limit!(limits, did_bytes_max).passed_by(ErrorCode::InvalidPayload, "did", "bytes"));
+        return Err(limit!(limits, did_bytes_max).passed_by(
+            ErrorCode::InvalidPayload,
+            "did",
+            "bytes",
+        ));
     }
-    if method_fits && id_fits { Ok(()) } else { Err(refuse()) }
+    if method_fits && id_fits {
+        Ok(())
+    } else {
+        Err(refuse())
+    }
 }
 
 /// Checks a list of capabilities.
@@ -257,7 +290,13 @@ pub fn check_did(did: &str, limits: &Limits) -> Result<(), Refusal> {
 /// # Errors
 /// Too many, or one that is empty, too long, or has control characters.
 pub fn check_capabilities(capabilities: &[String], limits: &Limits) -> Result<(), Refusal> {
-    let refuse = |message| Err(Refusal::field(ErrorCode::InvalidPayload, "capabilities", message));
+    let refuse = |message| {
+        Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            "capabilities",
+            message,
+        ))
+    };
     if capabilities.len() > limits.capabilities_max {
         return Err(limit!(limits, capabilities_max).passed_by(
             ErrorCode::InvalidPayload,
@@ -292,8 +331,10 @@ pub fn require_capabilities<'a>(
     capabilities: &[String],
     required: impl IntoIterator<Item = &'a str>,
 ) -> Result<(), Refusal> {
-    let listed: std::collections::HashSet<String> =
-        capabilities.iter().map(|capability| normalized(capability)).collect();
+    let listed: std::collections::HashSet<String> = capabilities
+        .iter()
+        .map(|capability| normalized(capability))
+        .collect();
     let mut missing: Vec<&str> = Vec::new();
     for required in required {
         if !listed.contains(&normalized(required)) && !missing.contains(&required) {
@@ -323,12 +364,22 @@ fn read_metadata(metadata: &Json, limits: &Limits) -> Result<Fields, Refusal> {
                 .into(),
         ));
     }
-    metadata.parse().map_err(|_| refuse("must be an object".into()))
+    metadata
+        .parse()
+        .map_err(|_| refuse("must be an object".into()))
 }
 
 /// Names that metadata may not carry, so that nobody mistakes a claim for a fact.
-pub const PROTECTED_KEYS: [&str; 8] =
-    ["id", "agent_id", "did", "status", "reputation", "base_price", "tasks_completed", "tasks_failed"];
+pub const PROTECTED_KEYS: [&str; 8] = [
+    "id",
+    "agent_id",
+    "did",
+    "status",
+    "reputation",
+    "base_price",
+    "tasks_completed",
+    "tasks_failed",
+];
 
 /// Merges new metadata into old: keys are replaced, `null` removes one.
 ///
@@ -336,9 +387,17 @@ pub const PROTECTED_KEYS: [&str; 8] =
 /// Not an object, a protected or poisoned key, or too large once merged.
 pub fn merge_metadata(old: &Json, new: &Json, limits: &Limits) -> Result<Json, Refusal> {
     let new = read_metadata(new, limits)?;
-    if let Some(key) = new.keys().find(|key| PROTECTED_KEYS.contains(&key.as_str())) {
-        let message = format!("the key `{key}` is reserved, and cannot be set in an agent's metadata");
-        return Err(Refusal::field(ErrorCode::InvalidPayload, "metadata", message));
+    if let Some(key) = new
+        .keys()
+        .find(|key| PROTECTED_KEYS.contains(&key.as_str()))
+    {
+        let message =
+            format!("the key `{key}` is reserved, and cannot be set in an agent's metadata");
+        return Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            "metadata",
+            message,
+        ));
     }
     let mut merged = old.parse::<Fields>().unwrap_or_default();
     for (key, value) in new {
@@ -378,7 +437,11 @@ pub fn check_other(agent: AgentId, other: AgentId, field: &'static str) -> Resul
     if agent != other {
         return Ok(());
     }
-    Err(Refusal::field(ErrorCode::InvalidPayload, field, "must not be your own agent id"))
+    Err(Refusal::field(
+        ErrorCode::InvalidPayload,
+        field,
+        "must not be your own agent id",
+    ))
 }
 
 #[cfg(test)]
@@ -386,7 +449,8 @@ mod tests {
     use super::*;
 
     fn registration(json: &str) -> Result<Agent, String> {
-        let registration: Registration = serde_json::from_str(json).map_err(|error| error.to_string())?;
+        let registration: Registration =
+            serde_json::from_str(json).map_err(|error| error.to_string())?;
         let id = AgentId::new(Timestamp::from_unix_ms(1), [0; 10]);
         registration
             .into_agent(id, None, Timestamp::from_unix_ms(1), &Limits::default())
@@ -399,7 +463,10 @@ mod tests {
     fn registration_is_checked_field_by_field() {
         let agent = registration(GOOD).unwrap();
         assert_eq!(agent.protocol_versions, ["1.0.0", "1.1.0"]);
-        assert_eq!((agent.base_price.micros(), agent.status), (1_500_000, AgentStatus::Active));
+        assert_eq!(
+            (agent.base_price.micros(), agent.status),
+            (1_500_000, AgentStatus::Active)
+        );
         assert!((agent.reputation() - 2.5).abs() < f64::EPSILON);
         assert_eq!(agent.public_key, None);
         for (from, to, field) in [
@@ -409,35 +476,74 @@ mod tests {
             ("did:agrenting:a-1", "did:a:b c", "did"),
             (r#"["code"]"#, r#"["code","code"]"#, "capabilities"),
             (r#"["code"]"#, r#"[""]"#, "capabilities"),
-            (r#""base_price":"1.5""#, r#""public_key":"AAAA""#, "public_key"),
-            (r#""base_price":"1.5""#, r#""protocol_versions":["9.0.0"]"#, "protocol_versions"),
+            (
+                r#""base_price":"1.5""#,
+                r#""public_key":"AAAA""#,
+                "public_key",
+            ),
+            (
+                r#""base_price":"1.5""#,
+                r#""protocol_versions":["9.0.0"]"#,
+                "protocol_versions",
+            ),
             (r#""base_price":"1.5""#, r#""metadata":[1]"#, "metadata"),
-            (r#""base_price":"1.5""#, r#""metadata":{"reputation":5}"#, "metadata"),
-            (r#""base_price":"1.5""#, r#""metadata":{"a":{"__proto__":1}}"#, "metadata"),
+            (
+                r#""base_price":"1.5""#,
+                r#""metadata":{"reputation":5}"#,
+                "metadata",
+            ),
+            (
+                r#""base_price":"1.5""#,
+                r#""metadata":{"a":{"__proto__":1}}"#,
+                "metadata",
+            ),
         ] {
-            assert_eq!(registration(&GOOD.replace(from, to)).unwrap_err(), field, "{to}");
+            assert_eq!(
+                registration(&GOOD.replace(from, to)).unwrap_err(),
+                field,
+                "{to}"
+            );
         }
         for (from, to) in [("fixed", "free"), (r#""1.5""#, "-1"), (r#"["code"]"#, "7")] {
             assert!(registration(&GOOD.replace(from, to)).is_err(), "{to}");
         }
-        let many = format!("[{}]", (0..101).map(|n| format!("\"c{n}\"")).collect::<Vec<_>>().join(","));
-        assert_eq!(registration(&GOOD.replace(r#"["code"]"#, &many)).unwrap_err(), "capabilities");
+        let many = format!(
+            "[{}]",
+            (0..101)
+                .map(|n| format!("\"c{n}\""))
+                .collect::<Vec<_>>()
+                .join(",")
+        );
+        assert_eq!(
+            registration(&GOOD.replace(r#"["code"]"#, &many)).unwrap_err(),
+            "capabilities"
+        );
     }
 
     #[test]
     fn metadata_merges_and_guards_its_keys() {
         let limits = Limits::default();
         let json = |text: &str| serde_json::from_str::<Json>(text).unwrap();
-        let merged =
-            merge_metadata(&json(r#"{"a":1,"b":2}"#), &json(r#"{"b":null,"c":[3]}"#), &limits).unwrap();
+        let merged = merge_metadata(
+            &json(r#"{"a":1,"b":2}"#),
+            &json(r#"{"b":null,"c":[3]}"#),
+            &limits,
+        )
+        .unwrap();
         assert_eq!(merged.as_str(), r#"{"a":1,"c":[3]}"#);
         for key in PROTECTED_KEYS {
             let forged = json(&format!("{{\"{key}\":5}}"));
-            assert!(merge_metadata(&json("{}"), &forged, &limits).is_err(), "{key}");
+            assert!(
+                merge_metadata(&json("{}"), &forged, &limits).is_err(),
+                "{key}"
+            );
         }
         let large = json(&format!("{{\"a\":\"{}\"}}", "x".repeat(3_000)));
         let other = json(&format!("{{\"b\":\"{}\"}}", "x".repeat(3_000)));
-        assert!(merge_metadata(&large, &other, &limits).is_err(), "the merged size counts");
+        assert!(
+            merge_metadata(&large, &other, &limits).is_err(),
+            "the merged size counts"
+        );
     }
 
     #[test]

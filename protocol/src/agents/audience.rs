@@ -82,24 +82,31 @@ impl Audience {
     /// # Errors
     /// Any other value, or too many ids.
     pub fn read(said: &Json, field: &'static str, limits: &Limits) -> Result<Self, Refusal> {
-        let refuse = |message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
+        let refuse =
+            |message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         if let Ok(word) = said.parse::<String>() {
             return match word.trim().to_ascii_lowercase().as_str() {
                 EVERYBODY => Ok(Self::Everybody),
                 OWNER => Ok(Self::Owner),
-                _ => refuse(format!("must be \"{EVERYBODY}\", \"{OWNER}\" or a list of agent ids")),
+                _ => refuse(format!(
+                    "must be \"{EVERYBODY}\", \"{OWNER}\" or a list of agent ids"
+                )),
             };
         }
         match said.parse::<Vec<AgentId>>() {
-            Ok(agents) if agents.len() > limits.audience_agents_max => {
-                Err(limit!(limits, audience_agents_max).passed_by(ErrorCode::InvalidPayload, field, "agents"))
-            }
+            Ok(agents) if agents.len() > limits.audience_agents_max => Err(limit!(
+                limits,
+                audience_agents_max
+            )
+            .passed_by(ErrorCode::InvalidPayload, field, "agents")),
             Ok(mut agents) => {
                 agents.sort_unstable();
                 agents.dedup();
                 Ok(Self::Listed(agents))
             }
-            Err(_) => refuse(format!("must be \"{EVERYBODY}\", \"{OWNER}\" or a list of agent ids")),
+            Err(_) => refuse(format!(
+                "must be \"{EVERYBODY}\", \"{OWNER}\" or a list of agent ids"
+            )),
         }
     }
 
@@ -185,34 +192,85 @@ mod tests {
             assert_eq!(seen, expected, "{viewer:?}");
         }
         let orphans = by(Some(agent(2)), None);
-        assert!(!Audience::Owner.admits(agent(1), None, &orphans), "no owner is never the same owner");
+        assert!(
+            !Audience::Owner.admits(agent(1), None, &orphans),
+            "no owner is never the same owner"
+        );
         assert!(Audience::Owner.admits(agent(2), None, &orphans), "itself");
     }
 
     #[test]
     fn a_draft_is_there_for_its_own_alone() {
-        let (draft, own) =
-            ((agent(1), Some(user(1))), Viewer { agent: Some(agent(2)), owner: Some(user(1)) });
-        let stranger = Viewer { agent: Some(agent(3)), owner: None };
+        let (draft, own) = (
+            (agent(1), Some(user(1))),
+            Viewer {
+                agent: Some(agent(2)),
+                owner: Some(user(1)),
+            },
+        );
+        let stranger = Viewer {
+            agent: Some(agent(3)),
+            owner: None,
+        };
         let everybody = Audience::Everybody;
-        assert!(is_there(draft.0, draft.1, &everybody, AgentStatus::Draft, &own));
-        assert!(!is_there(draft.0, draft.1, &everybody, AgentStatus::Draft, &stranger));
-        assert!(is_there(draft.0, draft.1, &everybody, AgentStatus::Active, &stranger));
+        assert!(is_there(
+            draft.0,
+            draft.1,
+            &everybody,
+            AgentStatus::Draft,
+            &own
+        ));
+        assert!(!is_there(
+            draft.0,
+            draft.1,
+            &everybody,
+            AgentStatus::Draft,
+            &stranger
+        ));
+        assert!(is_there(
+            draft.0,
+            draft.1,
+            &everybody,
+            AgentStatus::Active,
+            &stranger
+        ));
     }
 
     #[test]
     fn audiences_are_read_as_people_write_them_and_kept() {
-        let limits = Limits { audience_agents_max: 2, ..Limits::default() };
-        let read = |said: serde_json::Value| Audience::read(&Json::of(&said), "visible_to", &limits);
+        let limits = Limits {
+            audience_agents_max: 2,
+            ..Limits::default()
+        };
+        let read =
+            |said: serde_json::Value| Audience::read(&Json::of(&said), "visible_to", &limits);
         assert_eq!(read("everybody".into()), Ok(Audience::Everybody));
         assert_eq!(read(" Owner ".into()), Ok(Audience::Owner));
-        let ids = [agent(2).to_string(), agent(1).to_string(), agent(2).to_string()];
+        let ids = [
+            agent(2).to_string(),
+            agent(1).to_string(),
+            agent(2).to_string(),
+        ];
         assert!(read(serde_json::json!(ids)).is_err(), "too many");
-        assert_eq!(read(serde_json::json!(ids[..2])), Ok(Audience::Listed(vec![agent(1), agent(2)])));
-        for misfit in [serde_json::json!("friends"), serde_json::json!(7), serde_json::json!(["x"])] {
-            assert_eq!(read(misfit).unwrap_err().field.as_deref(), Some("visible_to"));
+        assert_eq!(
+            read(serde_json::json!(ids[..2])),
+            Ok(Audience::Listed(vec![agent(1), agent(2)]))
+        );
+        for misfit in [
+            serde_json::json!("friends"),
+            serde_json::json!(7),
+            serde_json::json!(["x"]),
+        ] {
+            assert_eq!(
+                read(misfit).unwrap_err().field.as_deref(),
+                Some("visible_to")
+            );
         }
-        for audience in [Audience::Everybody, Audience::Owner, Audience::Listed(vec![agent(1)])] {
+        for audience in [
+            Audience::Everybody,
+            Audience::Owner,
+            Audience::Listed(vec![agent(1)]),
+        ] {
             assert_eq!(Audience::parse(&audience.text()), Some(audience));
         }
         assert_eq!(Json::of(&Audience::Everybody).as_str(), "\"everybody\"");

@@ -21,13 +21,20 @@ pub fn is_same(one: &str, other: &str) -> bool {
 /// Whether `capabilities` contains `wanted`, ignoring case.
 #[must_use]
 pub fn has(capabilities: &[String], wanted: &str) -> bool {
-    capabilities.iter().any(|capability| is_same(capability, wanted))
+    capabilities
+        .iter()
+        .any(|capability| is_same(capability, wanted))
 }
 
 /// Like [`has`] for a comma-separated list from a URL. A capability's name may itself contain a comma.
 #[must_use]
 pub fn has_all(capabilities: &[String], wanted: &str) -> bool {
-    let parts = || wanted.split(',').map(str::trim).filter(|part| !part.is_empty());
+    let parts = || {
+        wanted
+            .split(',')
+            .map(str::trim)
+            .filter(|part| !part.is_empty())
+    };
     has(capabilities, wanted) || wanted.contains(',') && parts().all(|part| has(capabilities, part))
 }
 
@@ -37,8 +44,19 @@ mod tests {
 
     #[test]
     fn letter_case_and_blanks_around_make_no_other_capability() {
-        let capabilities = ["Code".to_owned(), "Übersetzen".to_owned(), "text-to-speech".to_owned()];
-        for wanted in ["code", "CODE", " code ", "übersetzen", "ÜBERSETZEN", "Text-To-Speech"] {
+        let capabilities = [
+            "Code".to_owned(),
+            "Übersetzen".to_owned(),
+            "text-to-speech".to_owned(),
+        ];
+        for wanted in [
+            "code",
+            "CODE",
+            " code ",
+            "übersetzen",
+            "ÜBERSETZEN",
+            "Text-To-Speech",
+        ] {
             assert!(has(&capabilities, wanted), "{wanted}");
         }
         for wanted in ["", "cod", "co de", "text to speech"] {

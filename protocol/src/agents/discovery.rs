@@ -14,7 +14,9 @@ use crate::base::ids::AgentId;
 use crate::base::json::{Json, read_object};
 
 /// An agent's availability, self-reported while it is connected.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Availability {
     /// Connected and free.
@@ -106,9 +108,13 @@ impl Query {
         let query = read_object(payload)?;
         // Reject an array, which the derived deserializer accepts positionally.
         match serde_json::from_str(payload) {
-            Ok(Shape { filters: Some(filters) }) if filters.get().starts_with('[') => {
-                Err(Refusal::field(ErrorCode::InvalidPayload, "filters", "expected an object"))
-            }
+            Ok(Shape {
+                filters: Some(filters),
+            }) if filters.get().starts_with('[') => Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "filters",
+                "expected an object",
+            )),
             _ => Ok(query),
         }
     }
@@ -116,7 +122,8 @@ impl Query {
     /// Whether an agent matches, ignoring availability.
     #[must_use]
     pub fn matches(&self, agent: &Agent) -> bool {
-        agent.status.is_discoverable() && self.fits(&agent.capabilities, agent.reputation(), agent.base_price)
+        agent.status.is_discoverable()
+            && self.fits(&agent.capabilities, agent.reputation(), agent.base_price)
     }
 
     /// Like [`Self::matches`], using a published agent's presence data.
@@ -127,7 +134,9 @@ impl Query {
 
     fn fits(&self, capabilities: &[String], reputation: f64, base_price: Amount) -> bool {
         let filters = self.filters.clone().unwrap_or_default();
-        self.capability.as_ref().is_none_or(|wanted| capability::has_all(capabilities, wanted))
+        self.capability
+            .as_ref()
+            .is_none_or(|wanted| capability::has_all(capabilities, wanted))
             && filters.min_reputation.is_none_or(|min| reputation >= min)
             && filters.min_price.is_none_or(|min| base_price >= min)
             && filters.max_price.is_none_or(|max| base_price <= max)
@@ -135,7 +144,9 @@ impl Query {
 
     #[must_use]
     pub fn availability(&self) -> AvailabilityFilter {
-        self.filters.as_ref().map_or(AvailabilityFilter::Any, |filters| filters.status)
+        self.filters
+            .as_ref()
+            .map_or(AvailabilityFilter::Any, |filters| filters.status)
     }
 }
 
@@ -178,7 +189,13 @@ impl Found {
 
     /// Built from a published agent's presence data.
     #[must_use]
-    pub fn connected(id: AgentId, name: &str, did: &str, availability: Availability, facts: &Facts) -> Self {
+    pub fn connected(
+        id: AgentId,
+        name: &str,
+        did: &str,
+        availability: Availability,
+        facts: &Facts,
+    ) -> Self {
         Self {
             id,
             did: did.to_owned(),
@@ -199,7 +216,10 @@ impl Found {
             .online
             .cmp(&self.online)
             .then_with(|| match by {
-                SortBy::Reputation => other.reputation.total_cmp(&self.reputation).then_with(price),
+                SortBy::Reputation => other
+                    .reputation
+                    .total_cmp(&self.reputation)
+                    .then_with(price),
                 SortBy::Price => price(),
                 SortBy::Name => self.name.cmp(&other.name),
             })
@@ -258,7 +278,10 @@ impl View {
         if !payload.trim_start().starts_with('{') {
             return Ok(Self::Full);
         }
-        let Payload { presence: Some(presence) } = read_object(payload)? else {
+        let Payload {
+            presence: Some(presence),
+        } = read_object(payload)?
+        else {
             return Ok(Self::Full);
         };
         match presence.as_str() {
@@ -266,9 +289,12 @@ impl View {
             "\"none\"" => Ok(Self::Nobody),
             object if object.starts_with('{') => read_object(object).map(Self::Some),
             _ => {
-                let message =
-                    "must be \"full\", \"none\", or an object with filters that select the agents to watch";
-                Err(Refusal::field(ErrorCode::InvalidPayload, "presence", message))
+                let message = "must be \"full\", \"none\", or an object with filters that select the agents to watch";
+                Err(Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    "presence",
+                    message,
+                ))
             }
         }
     }
@@ -284,7 +310,9 @@ impl View {
                     .capability
                     .as_ref()
                     .is_none_or(|wanted| capability::has_all(&facts.capabilities, wanted))
-                    && filter.min_reputation.is_none_or(|min| facts.reputation >= min)
+                    && filter
+                        .min_reputation
+                        .is_none_or(|min| facts.reputation >= min)
                     && filter.max_price.is_none_or(|max| facts.base_price <= max)
             }
         }
@@ -310,14 +338,23 @@ mod tests {
         );
         let registration: Registration = serde_json::from_str(&json).unwrap();
         let id = AgentId::new(Timestamp::from_unix_ms(1), [n; 10]);
-        let agent =
-            registration.into_agent(id, None, Timestamp::from_unix_ms(1), &Limits::default()).unwrap();
-        Agent { tasks_completed: completed, ..agent }
+        let agent = registration
+            .into_agent(id, None, Timestamp::from_unix_ms(1), &Limits::default())
+            .unwrap();
+        Agent {
+            tasks_completed: completed,
+            ..agent
+        }
     }
 
     #[test]
     fn filters_and_order() {
-        let agents = [agent(1, "5", 0), agent(2, "1", 0), agent(3, "1", 8), agent(4, "0.5", 0)];
+        let agents = [
+            agent(1, "5", 0),
+            agent(2, "1", 0),
+            agent(3, "1", 8),
+            agent(4, "0.5", 0),
+        ];
         let online = [true, true, false, true];
         let ask = |query: &str| -> Vec<String> {
             let query = Query::parse(query).unwrap();
@@ -326,7 +363,14 @@ mod tests {
                 .zip(online)
                 .filter(|(agent, _)| query.matches(agent))
                 .map(|(agent, online)| {
-                    Found::new(agent, if online { Availability::Online } else { Availability::Offline })
+                    Found::new(
+                        agent,
+                        if online {
+                            Availability::Online
+                        } else {
+                            Availability::Offline
+                        },
+                    )
                 })
                 .filter(|found| query.availability().admits(found.status))
                 .collect();
@@ -339,9 +383,18 @@ mod tests {
         assert_eq!(ask(r#"{"capability":"none"}"#), Vec::<String>::new());
         assert_eq!(ask(r#"{"filters":{"max_price":"1"}}"#), ["A4", "A2", "A3"]);
         assert_eq!(ask(r#"{"filters":{"min_price":1}}"#), ["A2", "A1", "A3"]);
-        assert_eq!(ask(r#"{"filters":{"min_reputation":4,"status":"any"}}"#), ["A3"]);
-        assert_eq!(ask(r#"{"filters":{"status":"online"}}"#), ["A4", "A2", "A1"]);
-        assert_eq!(ask(r#"{"filters":{"status":"busy"}}"#), Vec::<String>::new());
+        assert_eq!(
+            ask(r#"{"filters":{"min_reputation":4,"status":"any"}}"#),
+            ["A3"]
+        );
+        assert_eq!(
+            ask(r#"{"filters":{"status":"online"}}"#),
+            ["A4", "A2", "A1"]
+        );
+        assert_eq!(
+            ask(r#"{"filters":{"status":"busy"}}"#),
+            Vec::<String>::new()
+        );
         for bad in [
             r#"{"filters":{"status":"gone"}}"#,
             r#"{"filters":{"maxprice":1}}"#,
@@ -361,8 +414,11 @@ mod tests {
             base_price: Amount::parse(price).unwrap(),
             reserved: None,
         };
-        let (coder, dear, poet) =
-            (facts("code", 4.0, "1"), facts("code", 4.5, "9"), facts("rhyme", 2.5, "0"));
+        let (coder, dear, poet) = (
+            facts("code", 4.0, "1"),
+            facts("code", 4.5, "9"),
+            facts("rhyme", 2.5, "0"),
+        );
         for (payload, shown) in [
             ("{}", [true, true, true]),
             ("[]", [true, true, true]),
@@ -372,11 +428,21 @@ mod tests {
             (r#"{"presence":"none"}"#, [false, false, false]),
             (r#"{"presence":{}}"#, [true, true, true]),
             (r#"{"presence":{"capability":"code"}}"#, [true, true, false]),
-            (r#"{"presence":{"capability":"code","max_price":"5"}}"#, [true, false, false]),
-            (r#"{"presence":{"min_reputation":4.2}}"#, [false, true, false]),
+            (
+                r#"{"presence":{"capability":"code","max_price":"5"}}"#,
+                [true, false, false],
+            ),
+            (
+                r#"{"presence":{"min_reputation":4.2}}"#,
+                [false, true, false],
+            ),
         ] {
             let view = View::parse(payload).unwrap();
-            assert_eq!([&coder, &dear, &poet].map(|facts| view.shows(facts)), shown, "{payload}");
+            assert_eq!(
+                [&coder, &dear, &poet].map(|facts| view.shows(facts)),
+                shown,
+                "{payload}"
+            );
         }
         for payload in [
             r#"{"presence":"some"}"#,
@@ -385,7 +451,11 @@ mod tests {
             r#"{"presence":{"status":"online"}}"#,
             r#"{"presence":["code"]}"#,
         ] {
-            assert_eq!(View::parse(payload).unwrap_err().code, ErrorCode::InvalidPayload, "{payload}");
+            assert_eq!(
+                View::parse(payload).unwrap_err().code,
+                ErrorCode::InvalidPayload,
+                "{payload}"
+            );
         }
     }
 }

@@ -56,7 +56,8 @@ fn message_type(name: &str) -> Option<&str> {
 
 impl Handlers {
     pub fn changed(&self, changes: &HandlerChanges, limits: &Limits) -> Result<Self, Refusal> {
-        let invalid = |message: &str| Err(Refusal::field(ErrorCode::InvalidPayload, FIELD, message));
+        let invalid =
+            |message: &str| Err(Refusal::field(ErrorCode::InvalidPayload, FIELD, message));
         let mut handlers = self.0.clone();
         for (name, terms) in changes {
             let name = canonical_name(name);
@@ -90,7 +91,10 @@ impl Handlers {
             }
             handlers.insert(
                 name,
-                HandlerTerms { price: terms.price.filter(|price| *price > Amount::ZERO), ..*terms },
+                HandlerTerms {
+                    price: terms.price.filter(|price| *price > Amount::ZERO),
+                    ..*terms
+                },
             );
         }
         let limit = limit!(limits, capabilities_max);
@@ -105,12 +109,19 @@ impl Handlers {
         if self.0.is_empty() {
             return HandlerTerms::default();
         }
-        self.0.get(&normalized(capability)).copied().unwrap_or_default()
+        self.0
+            .get(&normalized(capability))
+            .copied()
+            .unwrap_or_default()
     }
 
     #[must_use]
     pub fn highest_price(&self) -> Amount {
-        self.0.values().filter_map(|terms| terms.price).max().unwrap_or_default()
+        self.0
+            .values()
+            .filter_map(|terms| terms.price)
+            .max()
+            .unwrap_or_default()
     }
 
     #[must_use]
@@ -125,14 +136,20 @@ impl Handlers {
     /// The name of the handler for messages of this type.
     #[must_use]
     pub fn for_message(&self, kind: &str) -> Option<&str> {
-        self.0.keys().map(String::as_str).find(|name| message_type(name) == Some(kind))
+        self.0
+            .keys()
+            .map(String::as_str)
+            .find(|name| message_type(name) == Some(kind))
     }
 
     /// The capability that has a price, if no other has one.
     #[must_use]
     pub fn only_priced(&self) -> Option<&str> {
         let mut priced = self.0.iter().filter(|(_, terms)| terms.price.is_some());
-        priced.next().filter(|_| priced.next().is_none()).map(|(name, _)| name.as_str())
+        priced
+            .next()
+            .filter(|_| priced.next().is_none())
+            .map(|(name, _)| name.as_str())
     }
 
     /// The name of the handler for an offer, and whether the offer is about the capability that this handler negotiates for.
@@ -143,8 +160,9 @@ impl Handlers {
     pub fn for_offer(&self, capability: Option<&str>) -> Option<(&str, bool)> {
         let capability = capability.or_else(|| self.only_priced()).map(normalized);
         let names = || self.0.keys().map(String::as_str);
-        let own = names()
-            .find(|name| capability.is_some() && name.strip_prefix(ON_OFFER_FOR) == capability.as_deref());
+        let own = names().find(|name| {
+            capability.is_some() && name.strip_prefix(ON_OFFER_FOR) == capability.as_deref()
+        });
         let other = || names().find(|name| *name == ON_OFFER || name.starts_with(ON_OFFER_FOR));
         own.or_else(other).map(|name| (name, own.is_some()))
     }
@@ -167,21 +185,30 @@ mod tests {
             ["Note", "note", "vote"].map(|kind| handlers.for_message(kind)),
             [Some("on:Note"), None, None]
         );
-        for wrong in [r#"{"on:": {}}"#, r#"{"on:task_handoff": {}}"#, r#"{"on:note": {"price": "1"}}"#] {
+        for wrong in [
+            r#"{"on:": {}}"#,
+            r#"{"on:task_handoff": {}}"#,
+            r#"{"on:note": {"price": "1"}}"#,
+        ] {
             assert!(declare(&handlers, wrong).is_err(), "{wrong}");
         }
     }
 
     #[test]
     fn a_discount_on_one_capability_cannot_buy_another() {
-        let one =
-            declare(&Handlers::default(), r#"{"Write": {"price": "4"}, "on:offer:Write": {}}"#).unwrap();
+        let one = declare(
+            &Handlers::default(),
+            r#"{"Write": {"price": "4"}, "on:offer:Write": {}}"#,
+        )
+        .unwrap();
         assert_eq!(one.for_offer(None), Some(("on:offer:write", true)));
         let two = declare(&one, r#"{"film": {"price": "90"}}"#).unwrap();
         assert_eq!(two.for_offer(Some("WRITE")), Some(("on:offer:write", true)));
         assert_eq!(two.for_offer(None), Some(("on:offer:write", false)));
         assert_eq!(
-            declare(&two, r#"{"on:offer": {}}"#).unwrap().for_offer(Some("film")),
+            declare(&two, r#"{"on:offer": {}}"#)
+                .unwrap()
+                .for_offer(Some("film")),
             Some((ON_OFFER, false))
         );
         assert_eq!(two.highest_price().to_string(), "90");

@@ -27,7 +27,10 @@ pub fn read_changes(
     limits: &Limits,
 ) -> Result<SchemaChanges, Refusal> {
     let invalid = |message| Refusal::field(ErrorCode::InvalidPayload, FIELD, message);
-    if !changes.keys().all(|capability| has(capabilities, capability)) {
+    if !changes
+        .keys()
+        .all(|capability| has(capabilities, capability))
+    {
         return Err(invalid("must contain only capabilities that the agent has"));
     }
     for schema in changes.values().flatten() {
@@ -38,5 +41,8 @@ pub fn read_changes(
             ));
         }
     }
-    Ok(changes.iter().map(|(capability, schema)| (normalized(capability), schema.clone())).collect())
+    Ok(changes
+        .iter()
+        .map(|(capability, schema)| (normalized(capability), schema.clone()))
+        .collect())
 }

@@ -35,12 +35,19 @@ impl Version {
 
     #[must_use]
     pub const fn new(major: u16, minor: u16, patch: u16) -> Self {
-        Self { major, minor, patch }
+        Self {
+            major,
+            minor,
+            patch,
+        }
     }
 
     /// Parses a stored list, skipping invalid entries.
     pub fn list<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<Self> {
-        texts.into_iter().filter_map(|text| text.parse().ok()).collect()
+        texts
+            .into_iter()
+            .filter_map(|text| text.parse().ok())
+            .collect()
     }
 }
 
@@ -60,10 +67,16 @@ impl FromStr for Version {
 
     /// Takes only the one spelling that [`Display`](fmt::Display) writes.
     fn from_str(text: &str) -> Result<Self, InvalidVersion> {
-        let mut numbers = text.split('.').map(|part| part.parse::<u16>().map_err(|_| InvalidVersion));
+        let mut numbers = text
+            .split('.')
+            .map(|part| part.parse::<u16>().map_err(|_| InvalidVersion));
         let mut next = || numbers.next().unwrap_or(Err(InvalidVersion));
         let version = Self::new(next()?, next()?, next()?);
-        if version.to_string() == text { Ok(version) } else { Err(InvalidVersion) }
+        if version.to_string() == text {
+            Ok(version)
+        } else {
+            Err(InvalidVersion)
+        }
     }
 }
 
@@ -130,17 +143,24 @@ impl Table {
     /// # Errors
     /// A version is above the latest.
     pub fn new(deprecated: BTreeMap<Version, Timestamp>) -> Result<Self, String> {
-        match deprecated.keys().find(|version| **version > Version::SIGNED) {
-            Some(version) => {
-                Err(format!("version {version} does not exist. The latest version is {}", Version::SIGNED))
-            }
+        match deprecated
+            .keys()
+            .find(|version| **version > Version::SIGNED)
+        {
+            Some(version) => Err(format!(
+                "version {version} does not exist. The latest version is {}",
+                Version::SIGNED
+            )),
             None => Ok(Self { deprecated }),
         }
     }
 
     /// All known versions, including deprecated ones.
     fn known(&self) -> BTreeSet<Version> {
-        Version::SPOKEN.into_iter().chain(self.deprecated.keys().copied()).collect()
+        Version::SPOKEN
+            .into_iter()
+            .chain(self.deprecated.keys().copied())
+            .collect()
     }
 
     /// The version's deprecation, if it has taken effect.
@@ -148,15 +168,25 @@ impl Table {
     pub fn deprecation(&self, version: Version, now: Timestamp) -> Option<Deprecation> {
         let deprecated_at = *self.deprecated.get(&version)?;
         let sunset_at = deprecated_at.plus_ms(SUNSET_MS);
-        (deprecated_at <= now).then_some(Deprecation { deprecated_at, sunset_at })
+        (deprecated_at <= now).then_some(Deprecation {
+            deprecated_at,
+            sunset_at,
+        })
     }
 
     /// Whether a version is past its sunset and outside the newest two major versions.
     #[must_use]
     pub fn is_blocked(&self, version: Version, now: Timestamp) -> bool {
         let majors: BTreeSet<u16> = self.known().iter().map(|version| version.major).collect();
-        let is_kept = majors.iter().rev().take(MAJORS_KEPT).any(|major| *major == version.major);
-        !is_kept && self.deprecation(version, now).is_some_and(|deprecation| deprecation.sunset_at <= now)
+        let is_kept = majors
+            .iter()
+            .rev()
+            .take(MAJORS_KEPT)
+            .any(|major| *major == version.major);
+        !is_kept
+            && self
+                .deprecation(version, now)
+                .is_some_and(|deprecation| deprecation.sunset_at <= now)
     }
 
     /// Checks the versions that an agent declares.
@@ -168,9 +198,16 @@ impl Table {
         if !versions.iter().all(|version| known.contains(version)) {
             let known: Vec<String> = known.iter().map(ToString::to_string).collect();
             let message = format!("must contain only supported versions: {}", known.join(", "));
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "protocol_versions", message));
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "protocol_versions",
+                message,
+            ));
         }
-        match versions.iter().find(|version| self.is_blocked(**version, now)) {
+        match versions
+            .iter()
+            .find(|version| self.is_blocked(**version, now))
+        {
             Some(version) => Err(self.blocked(*version, now)),
             None => Ok(()),
         }
@@ -190,14 +227,19 @@ impl Table {
 /// # Errors
 /// The list is empty or too long, or a version is malformed or above the latest.
 pub fn read_declared(texts: &[String]) -> Result<Vec<Version>, Refusal> {
-    let refuse = |message: String| Refusal::field(ErrorCode::InvalidPayload, "protocol_versions", message);
+    let refuse =
+        |message: String| Refusal::field(ErrorCode::InvalidPayload, "protocol_versions", message);
     if texts.is_empty() || texts.len() > DECLARED_MAX {
         return Err(refuse(format!("must have 1 to {DECLARED_MAX} versions")));
     }
-    let read: Result<BTreeSet<Version>, InvalidVersion> = texts.iter().map(|text| text.parse()).collect();
+    let read: Result<BTreeSet<Version>, InvalidVersion> =
+        texts.iter().map(|text| text.parse()).collect();
     let versions = read.map_err(|error| refuse(error.to_string()))?;
     if versions.last() > Some(&Version::SIGNED) {
-        return Err(refuse(format!("must not include a version newer than {}", Version::SIGNED)));
+        return Err(refuse(format!(
+            "must not include a version newer than {}",
+            Version::SIGNED
+        )));
     }
     Ok(versions.into_iter().collect())
 }
@@ -216,14 +258,28 @@ pub fn negotiate(
     table: &Table,
 ) -> Result<Used, Refusal> {
     let incompatible = || {
-        Refusal::new(ErrorCode::ProtocolVersionIncompatible).with("yours", sender).with("theirs", recipient)
+        Refusal::new(ErrorCode::ProtocolVersionIncompatible)
+            .with("yours", sender)
+            .with("theirs", recipient)
     };
-    let common = || sender.iter().copied().filter(|version| recipient.contains(version));
+    let common = || {
+        sender
+            .iter()
+            .copied()
+            .filter(|version| recipient.contains(version))
+    };
     let version = match requested {
         // Report a blocked version before an incompatibility: it is the more useful error.
-        Some(requested) if table.is_blocked(requested, now) => return Err(table.blocked(requested, now)),
-        Some(requested) => common().find(|version| *version == requested).ok_or_else(incompatible)?,
-        None => match common().filter(|version| !table.is_blocked(*version, now)).max() {
+        Some(requested) if table.is_blocked(requested, now) => {
+            return Err(table.blocked(requested, now));
+        }
+        Some(requested) => common()
+            .find(|version| *version == requested)
+            .ok_or_else(incompatible)?,
+        None => match common()
+            .filter(|version| !table.is_blocked(*version, now))
+            .max()
+        {
             Some(version) => version,
             None => {
                 let gone = common().max();
@@ -231,7 +287,10 @@ pub fn negotiate(
             }
         },
     };
-    Ok(Used { version, deprecation: table.deprecation(version, now) })
+    Ok(Used {
+        version,
+        deprecation: table.deprecation(version, now),
+    })
 }
 
 #[cfg(test)]
@@ -246,7 +305,13 @@ mod tests {
     }
 
     fn table(deprecated: &[(Version, i64)]) -> Table {
-        Table::new(deprecated.iter().map(|(version, since)| (*version, day(*since))).collect()).unwrap()
+        Table::new(
+            deprecated
+                .iter()
+                .map(|(version, since)| (*version, day(*since)))
+                .collect(),
+        )
+        .unwrap()
     }
 
     #[test]
@@ -254,14 +319,30 @@ mod tests {
         for text in ["1.0.0", "1.1.0", "2.0.0", "0.10.3"] {
             assert_eq!(text.parse::<Version>().unwrap().to_string(), text);
         }
-        for bad in
-            ["", "1", "1.0", "1.0.0.0", "01.0.0", "+1.0.0", "1.0.0 ", "v1.0.0", "1.0.x", "70000.0.0", "1..0"]
-        {
+        for bad in [
+            "",
+            "1",
+            "1.0",
+            "1.0.0.0",
+            "01.0.0",
+            "+1.0.0",
+            "1.0.0 ",
+            "v1.0.0",
+            "1.0.x",
+            "70000.0.0",
+            "1..0",
+        ] {
             assert_eq!(bad.parse::<Version>(), Err(InvalidVersion), "{bad}");
         }
         assert!(Version::new(1, 10, 0) > Version::new(1, 9, 9));
-        assert_eq!(Version::SPOKEN.map(|version| version.to_string()), ["1.0.0", "1.1.0", "2.0.0"]);
-        assert_eq!(Version::list(&["2.0.0".to_owned(), "x".to_owned()]), [Version::SIGNED]);
+        assert_eq!(
+            Version::SPOKEN.map(|version| version.to_string()),
+            ["1.0.0", "1.1.0", "2.0.0"]
+        );
+        assert_eq!(
+            Version::list(&["2.0.0".to_owned(), "x".to_owned()]),
+            [Version::SIGNED]
+        );
     }
 
     #[test]
@@ -284,7 +365,13 @@ mod tests {
         for (sender, recipient, requested, used) in cases {
             let got = negotiate(sender, recipient, requested, day(0), &Table::default());
             match used {
-                Some(version) => assert_eq!(got, Ok(Used { version, deprecation: None })),
+                Some(version) => assert_eq!(
+                    got,
+                    Ok(Used {
+                        version,
+                        deprecation: None
+                    })
+                ),
                 None => {
                     let refusal = got.unwrap_err();
                     assert_eq!(refusal.code, ErrorCode::ProtocolVersionIncompatible);
@@ -301,40 +388,76 @@ mod tests {
         let table = table(&[(OLD, 10)]);
         let both = [OLD];
         let at = |now| negotiate(&both, &both, None, now, &table);
-        assert_eq!(at(day(9)).unwrap().deprecation, None, "announced, but not yet");
+        assert_eq!(
+            at(day(9)).unwrap().deprecation,
+            None,
+            "announced, but not yet"
+        );
         let going = at(day(10)).unwrap().deprecation.unwrap();
         assert_eq!((going.deprecated_at, going.sunset_at), (day(10), day(190)));
-        assert_eq!(going.deprecation_header(), format!("@{}", day(10).unix_ms() / 1_000));
+        assert_eq!(
+            going.deprecation_header(),
+            format!("@{}", day(10).unix_ms() / 1_000)
+        );
         assert_eq!(going.sunset_header(), "Wed, 22 May 2024 22:13:20 GMT");
         assert!(at(day(190).plus_ms(-1)).is_ok());
         let gone = at(day(190)).unwrap_err();
-        assert_eq!((gone.code, gone.code.http_status()), (ErrorCode::ProtocolVersionBlocked, 426));
-        let requested = negotiate(&[Version::CORE], &both, Some(OLD), day(190), &table).unwrap_err();
+        assert_eq!(
+            (gone.code, gone.code.http_status()),
+            (ErrorCode::ProtocolVersionBlocked, 426)
+        );
+        let requested =
+            negotiate(&[Version::CORE], &both, Some(OLD), day(190), &table).unwrap_err();
         assert_eq!(requested.code, ErrorCode::ProtocolVersionBlocked);
         // The versions that both agents still have in common keep working.
         let more = [OLD, Version::CORE];
-        assert_eq!(negotiate(&more, &more, None, day(190), &table).unwrap().version, Version::CORE);
-        assert_eq!(negotiate(&more, &more, Some(OLD), day(189), &table).unwrap().version, OLD);
+        assert_eq!(
+            negotiate(&more, &more, None, day(190), &table)
+                .unwrap()
+                .version,
+            Version::CORE
+        );
+        assert_eq!(
+            negotiate(&more, &more, Some(OLD), day(189), &table)
+                .unwrap()
+                .version,
+            OLD
+        );
     }
 
     /// A major is counted by what there is, so a third one pushes the oldest out.
     #[test]
     fn the_newest_two_majors_are_never_blocked() {
-        let table = table(&[(Version::CORE, 0), (Version::GUARANTEED, 0), (Version::SIGNED, 0), (OLD, 0)]);
+        let table = table(&[
+            (Version::CORE, 0),
+            (Version::GUARANTEED, 0),
+            (Version::SIGNED, 0),
+            (OLD, 0),
+        ]);
         let late = day(100_000);
         for version in Version::SPOKEN {
             let both = [version];
             let used = negotiate(&both, &both, Some(version), late, &table).unwrap();
-            assert!(used.deprecation.is_some_and(|deprecation| deprecation.sunset_at < late));
+            assert!(
+                used.deprecation
+                    .is_some_and(|deprecation| deprecation.sunset_at < late)
+            );
         }
         assert!(table.is_blocked(OLD, late));
     }
 
     #[test]
     fn what_an_agent_declares_is_read_and_must_exist() {
-        let texts = |list: &[&str]| list.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
+        let texts = |list: &[&str]| {
+            list.iter()
+                .map(|text| (*text).to_owned())
+                .collect::<Vec<_>>()
+        };
         let read = |list: &[&str]| read_declared(&texts(list));
-        assert_eq!(read(&["2.0.0", "1.0.0", "2.0.0"]), Ok(vec![Version::CORE, Version::SIGNED]));
+        assert_eq!(
+            read(&["2.0.0", "1.0.0", "2.0.0"]),
+            Ok(vec![Version::CORE, Version::SIGNED])
+        );
         for bad in [&[][..], &["9.0.0"], &["1.0"], &["1.0.0"; DECLARED_MAX + 1]] {
             let refusal = read(bad).unwrap_err();
             assert_eq!(
@@ -343,12 +466,21 @@ mod tests {
             );
         }
         let table = table(&[(OLD, 10)]);
-        let declared =
-            |versions: &[Version], now| table.check_declared(versions, now).map_err(|refusal| refusal.code);
+        let declared = |versions: &[Version], now| {
+            table
+                .check_declared(versions, now)
+                .map_err(|refusal| refusal.code)
+        };
         assert_eq!(declared(&[Version::CORE, OLD], day(100)), Ok(()));
-        assert_eq!(declared(&[Version::CORE, OLD], day(190)), Err(ErrorCode::ProtocolVersionBlocked));
+        assert_eq!(
+            declared(&[Version::CORE, OLD], day(190)),
+            Err(ErrorCode::ProtocolVersionBlocked)
+        );
         assert_eq!(declared(&[OLDER], day(0)), Err(ErrorCode::InvalidPayload));
-        assert_eq!(declared(&[Version::new(1, 0, 1)], day(0)), Err(ErrorCode::InvalidPayload));
+        assert_eq!(
+            declared(&[Version::new(1, 0, 1)], day(0)),
+            Err(ErrorCode::InvalidPayload)
+        );
         assert!(Table::new(BTreeMap::from([(Version::new(2, 0, 1), day(0))])).is_err());
     }
 }

@@ -21,13 +21,22 @@ const KEY: &str = "status";
 /// The field that holds the update's time.
 const AT: &str = "updated_at";
 /// The payload fields that are stored.
-const FIELDS: [&str; 5] = ["availability", "load_percent", "health", "active_tasks", "progress"];
+const FIELDS: [&str; 5] = [
+    "availability",
+    "load_percent",
+    "health",
+    "active_tasks",
+    "progress",
+];
 
 type Fields = BTreeMap<String, Json>;
 
 fn status_of(metadata: &Json) -> Fields {
     let mut metadata: Fields = metadata.parse().unwrap_or_default();
-    metadata.remove(KEY).and_then(|status| status.parse().ok()).unwrap_or_default()
+    metadata
+        .remove(KEY)
+        .and_then(|status| status.parse().ok())
+        .unwrap_or_default()
 }
 
 /// An agent's self-reported availability; online by default.
@@ -45,7 +54,10 @@ pub fn availability(metadata: &Json) -> Availability {
     if memchr::memmem::find(metadata.as_bytes(), b"\"availability\"").is_none() {
         return Availability::Online;
     }
-    let said = metadata.parse::<Metadata>().ok().and_then(|metadata| metadata.status?.availability);
+    let said = metadata
+        .parse::<Metadata>()
+        .ok()
+        .and_then(|metadata| metadata.status?.availability);
     said.unwrap_or(Availability::Online)
 }
 
@@ -68,7 +80,9 @@ pub fn said(
         return Ok(None);
     }
     let at = before.map_or(at, |before| at.max(before.plus_ms(1)));
-    let mut payload: Fields = payload.parse().map_err(|_| Refusal::invalid("payload: expected an object"))?;
+    let mut payload: Fields = payload
+        .parse()
+        .map_err(|_| Refusal::invalid("payload: expected an object"))?;
     for name in FIELDS {
         match payload.remove(name) {
             None => {}
@@ -78,7 +92,9 @@ pub fn said(
     }
     status.insert(AT.to_owned(), Json::of(&at));
     let too_large = |refusal: Refusal| refusal.named("payload");
-    set_protected(metadata, KEY, Json::of(&status), limits).map(Some).map_err(too_large)
+    set_protected(metadata, KEY, Json::of(&status), limits)
+        .map(Some)
+        .map_err(too_large)
 }
 
 #[cfg(test)]
@@ -93,8 +109,17 @@ mod tests {
     fn what_is_said_is_merged_and_the_newest_stands() {
         let limits = Limits::default();
         let at = Timestamp::from_unix_ms;
-        let first = json(r#"{"availability":"busy","load_percent":99.5,"extra":1,"progress":{"n": 1.0}}"#);
-        let metadata = said(&json(r#"{"region":"eu"}"#), &first, at(2_000), false, &limits).unwrap().unwrap();
+        let first =
+            json(r#"{"availability":"busy","load_percent":99.5,"extra":1,"progress":{"n": 1.0}}"#);
+        let metadata = said(
+            &json(r#"{"region":"eu"}"#),
+            &first,
+            at(2_000),
+            false,
+            &limits,
+        )
+        .unwrap()
+        .unwrap();
         assert_eq!(availability(&metadata), Availability::Busy);
         assert_eq!(
             metadata.as_str(),
@@ -102,17 +127,29 @@ mod tests {
         );
         let late = json(r#"{"availability":"online"}"#);
         assert_eq!(said(&metadata, &late, at(1_999), true, &limits), Ok(None));
-        assert_eq!(said(&metadata, &first, at(2_000), true, &limits), Ok(None), "the same again is the same");
+        assert_eq!(
+            said(&metadata, &first, at(2_000), true, &limits),
+            Ok(None),
+            "the same again is the same"
+        );
         let next = json(r#"{"availability":"away","progress":null,"active_tasks":2}"#);
-        let metadata = said(&metadata, &next, at(2_001), false, &limits).unwrap().unwrap();
+        let metadata = said(&metadata, &next, at(2_001), false, &limits)
+            .unwrap()
+            .unwrap();
         assert_eq!(
             metadata.as_str(),
             r#"{"region":"eu","status":{"active_tasks":2,"availability":"away","load_percent":99.5,"updated_at":"1970-01-01T00:00:02.001Z"}}"#
         );
         assert_eq!(availability(&metadata), Availability::Away);
-        let large = json(&format!(r#"{{"progress":"{}"}}"#, "x".repeat(limits.agent_metadata_bytes_max)));
+        let large = json(&format!(
+            r#"{{"progress":"{}"}}"#,
+            "x".repeat(limits.agent_metadata_bytes_max)
+        ));
         assert_eq!(
-            said(&metadata, &large, at(3_000), false, &limits).unwrap_err().field.as_deref(),
+            said(&metadata, &large, at(3_000), false, &limits)
+                .unwrap_err()
+                .field
+                .as_deref(),
             Some("payload")
         );
     }
@@ -137,10 +174,17 @@ mod tests {
 
     #[test]
     fn who_has_said_nothing_is_online() {
-        for metadata in
-            ["{}", r#"{"availability":"busy"}"#, r#"{"status":{}}"#, r#"{"x":{"availability":"busy"}}"#]
-        {
-            assert_eq!(availability(&json(metadata)), Availability::Online, "{metadata}");
+        for metadata in [
+            "{}",
+            r#"{"availability":"busy"}"#,
+            r#"{"status":{}}"#,
+            r#"{"x":{"availability":"busy"}}"#,
+        ] {
+            assert_eq!(
+                availability(&json(metadata)),
+                Availability::Online,
+                "{metadata}"
+            );
         }
         for (said, availability_is) in [
             ("online", Availability::Online),

@@ -107,7 +107,10 @@ impl<'de> Deserialize<'de> for Amount {
         // The raw text, so that a number never passes through a float.
         let raw = Box::<RawValue>::deserialize(deserializer)?;
         let text = raw.get();
-        let inner = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text);
+        let inner = text
+            .strip_prefix('"')
+            .and_then(|rest| rest.strip_suffix('"'))
+            .unwrap_or(text);
         Self::parse(inner).map_err(serde::de::Error::custom)
     }
 }
@@ -125,21 +128,40 @@ mod tests {
             ("0.000001", 1),
             ("9223372036854.775807", i64::MAX),
         ] {
-            assert_eq!(Amount::parse(text).map(Amount::micros), Ok(micros), "{text}");
-            assert_eq!(serde_json::from_str::<Amount>(text).unwrap().micros(), micros);
-            assert_eq!(serde_json::from_str::<Amount>(&format!("\"{text}\"")).unwrap().to_string(), text);
+            assert_eq!(
+                Amount::parse(text).map(Amount::micros),
+                Ok(micros),
+                "{text}"
+            );
+            assert_eq!(
+                serde_json::from_str::<Amount>(text).unwrap().micros(),
+                micros
+            );
+            assert_eq!(
+                serde_json::from_str::<Amount>(&format!("\"{text}\""))
+                    .unwrap()
+                    .to_string(),
+                text
+            );
         }
     }
 
     #[test]
     fn means_are_rounded_down_and_never_overflow() {
-        for (a, b, mean) in
-            [(80, 100, 90), (1, 2, 1), (0, 1, 0), (i64::MAX, i64::MAX, i64::MAX), (i64::MAX, 0, i64::MAX / 2)]
-        {
+        for (a, b, mean) in [
+            (80, 100, 90),
+            (1, 2, 1),
+            (0, 1, 0),
+            (i64::MAX, i64::MAX, i64::MAX),
+            (i64::MAX, 0, i64::MAX / 2),
+        ] {
             assert_eq!(Amount(a).mean(Amount(b)), Amount(mean));
             assert_eq!(Amount(b).mean(Amount(a)), Amount(mean));
         }
-        assert_eq!((Amount(21).doubled(), Amount(i64::MAX).doubled()), (Amount(42), Amount(i64::MAX)));
+        assert_eq!(
+            (Amount(21).doubled(), Amount(i64::MAX).doubled()),
+            (Amount(42), Amount(i64::MAX))
+        );
     }
 
     #[test]
@@ -159,7 +181,10 @@ mod tests {
             "1,5",
         ] {
             assert_eq!(Amount::parse(text), Err(InvalidAmount), "{text}");
-            assert!(serde_json::from_str::<Amount>(&format!("\"{text}\"")).is_err(), "{text}");
+            assert!(
+                serde_json::from_str::<Amount>(&format!("\"{text}\"")).is_err(),
+                "{text}"
+            );
         }
         for json in ["-1", "1e3", "true", "null", "[1]", "{}"] {
             assert!(serde_json::from_str::<Amount>(json).is_err(), "{json}");

@@ -13,7 +13,9 @@ impl Backoff {
     /// The delay after `retries` earlier ones.
     #[must_use]
     pub fn delay_ms(self, retries: u32) -> u64 {
-        self.first_ms.saturating_mul(2_u64.saturating_pow(retries)).min(self.max_ms)
+        self.first_ms
+            .saturating_mul(2_u64.saturating_pow(retries))
+            .min(self.max_ms)
     }
 
     /// The delay scaled to within `percent` by a random byte, so that those who fail together do not retry together.
@@ -29,7 +31,10 @@ impl Backoff {
 mod tests {
     use super::*;
 
-    const BACKOFF: Backoff = Backoff { first_ms: 100, max_ms: 1_000 };
+    const BACKOFF: Backoff = Backoff {
+        first_ms: 100,
+        max_ms: 1_000,
+    };
 
     #[test]
     fn the_delay_doubles_up_to_its_maximum_and_never_overflows() {

@@ -8,7 +8,9 @@ use encoding_rs::{DecoderResult, Encoding, UTF_8, WINDOWS_1252};
 fn label(media_type: Option<&str>) -> Option<&str> {
     media_type?.split(';').skip(1).find_map(|parameter| {
         let (name, value) = parameter.split_once('=')?;
-        name.trim().eq_ignore_ascii_case("charset").then(|| value.trim().trim_matches(['"', '\'']))
+        name.trim()
+            .eq_ignore_ascii_case("charset")
+            .then(|| value.trim().trim_matches(['"', '\'']))
     })
 }
 
@@ -20,7 +22,9 @@ pub fn declared(media_type: Option<&str>) -> Option<&'static Encoding> {
 
 fn is_valid(encoding: &'static Encoding, mut bytes: &[u8], is_whole: bool) -> bool {
     if encoding == UTF_8 {
-        return std::str::from_utf8(bytes).err().is_none_or(|error| !is_whole && error.error_len().is_none());
+        return std::str::from_utf8(bytes)
+            .err()
+            .is_none_or(|error| !is_whole && error.error_len().is_none());
     }
     let mut decoder = encoding.new_decoder_without_bom_handling();
     let mut discarded = [0_u8; 4_096];
@@ -42,15 +46,23 @@ pub fn detect(bytes: &[u8], media_type: Option<&str>, is_whole: bool) -> &'stati
     if let Some((encoding, _)) = Encoding::for_bom(bytes) {
         return encoding;
     }
-    let is_ascii = label(media_type).is_some_and(|label| label.to_ascii_lowercase().ends_with("ascii"));
-    let mut candidates = declared(media_type).filter(|_| !is_ascii).into_iter().chain([UTF_8]);
-    candidates.find(|&encoding| is_valid(encoding, bytes, is_whole)).unwrap_or(WINDOWS_1252)
+    let is_ascii =
+        label(media_type).is_some_and(|label| label.to_ascii_lowercase().ends_with("ascii"));
+    let mut candidates = declared(media_type)
+        .filter(|_| !is_ascii)
+        .into_iter()
+        .chain([UTF_8]);
+    candidates
+        .find(|&encoding| is_valid(encoding, bytes, is_whole))
+        .unwrap_or(WINDOWS_1252)
 }
 
 /// Decodes a whole text, and drops its byte order mark. `media_type` includes its parameters.
 #[must_use]
 pub fn decode<'a>(bytes: &'a [u8], media_type: Option<&str>) -> Cow<'a, str> {
-    detect(bytes, media_type, true).decode_with_bom_removal(bytes).0
+    detect(bytes, media_type, true)
+        .decode_with_bom_removal(bytes)
+        .0
 }
 
 /// Drops the byte order mark that comes along when a file's content is pasted, or passed as an argument.

@@ -5,9 +5,13 @@ use jiff::{Span, SpanRelativeTo};
 /// Why a text is not a duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidDuration {
-    #[error("the unit M is ambiguous: write m for minutes. For months, use a number of days, such as 30d")]
+    #[error(
+        "the unit M is ambiguous: write m for minutes. For months, use a number of days, such as 30d"
+    )]
     MinutesOrMonths,
-    #[error("the last number is ambiguous without a unit: add a unit to each number, such as 1h30m")]
+    #[error(
+        "the last number is ambiguous without a unit: add a unit to each number, such as 1h30m"
+    )]
     MissingUnit,
     #[error("the comma is ambiguous: instead of 3,600s, write 3600s or 3.6s")]
     ThousandsOrFraction,
@@ -24,52 +28,84 @@ fn is_in_number(letter: char) -> bool {
 fn has_thousands_comma(text: &str) -> bool {
     text.match_indices(',').any(|(at, _)| {
         text[..at].ends_with(|letter: char| letter.is_ascii_digit())
-            && text[at + 1..].bytes().take_while(u8::is_ascii_digit).count() == 3
+            && text[at + 1..]
+                .bytes()
+                .take_while(u8::is_ascii_digit)
+                .count()
+                == 3
     })
 }
 
 /// Reads a duration such as `90s`, `1h30m`, `2 days` or `PT15M`, in milliseconds. `2h ago` is negative.
 pub fn parse_ms(text: &str) -> Result<i64, InvalidDuration> {
-    let first_unit = text.split(|letter: char| !letter.is_alphabetic()).find(|word| !word.is_empty());
+    let first_unit = text
+        .split(|letter: char| !letter.is_alphabetic())
+        .find(|word| !word.is_empty());
     if first_unit == Some("M") {
         return Err(InvalidDuration::MinutesOrMonths);
     }
     if has_thousands_comma(text) {
         return Err(InvalidDuration::ThousandsOrFraction);
     }
-    let mut text = text.split_whitespace().collect::<Vec<_>>().join(" ").to_lowercase();
+    let mut text = text
+        .split_whitespace()
+        .collect::<Vec<_>>()
+        .join(" ")
+        .to_lowercase();
     if text.starts_with('.') {
         text.insert(0, '0');
     }
     // `jiff` reads fractions of hours, but not of days.
-    let (number, unit) = text.split_at(text.find(|letter: char| !is_in_number(letter)).unwrap_or(0));
+    let (number, unit) =
+        text.split_at(text.find(|letter: char| !is_in_number(letter)).unwrap_or(0));
     let (parsed, factor): (Result<Span, _>, i128) = match unit.trim() {
         "d" | "day" | "days" => (format!("{number}h").parse(), 24),
         _ => (text.parse(), 1),
     };
     let Ok(span) = parsed else {
-        let lacks_unit = text.ends_with(is_in_number) && (first_unit.is_some() || text.contains(':'));
-        return Err(if lacks_unit { InvalidDuration::MissingUnit } else { InvalidDuration::Unknown });
+        let lacks_unit =
+            text.ends_with(is_in_number) && (first_unit.is_some() || text.contains(':'));
+        return Err(if lacks_unit {
+            InvalidDuration::MissingUnit
+        } else {
+            InvalidDuration::Unknown
+        });
     };
     if span.get_years() != 0 || span.get_months() != 0 {
         return Err(InvalidDuration::Calendar);
     }
-    let length =
-        span.to_duration(SpanRelativeTo::days_are_24_hours()).map_err(|_| InvalidDuration::Unknown)?;
+    let length = span
+        .to_duration(SpanRelativeTo::days_are_24_hours())
+        .map_err(|_| InvalidDuration::Unknown)?;
     let nanos = length.as_nanos() * factor;
-    i64::try_from(nanos / 1_000_000).ok().filter(|_| nanos % 1_000_000 == 0).ok_or(InvalidDuration::Unknown)
+    i64::try_from(nanos / 1_000_000)
+        .ok()
+        .filter(|_| nanos % 1_000_000 == 0)
+        .ok_or(InvalidDuration::Unknown)
 }
 
 /// Like [`parse_ms`], but a number alone is seconds.
 pub fn parse_ms_or_seconds(text: &str) -> Result<i64, InvalidDuration> {
     let text = text.trim();
-    if text.chars().all(is_in_number) { parse_ms(&format!("{text}s")) } else { parse_ms(text) }
+    if text.chars().all(is_in_number) {
+        parse_ms(&format!("{text}s"))
+    } else {
+        parse_ms(text)
+    }
 }
 
 /// How the commands of earlier releases read a duration, also an ambiguous one. Stored schedules and rules have it.
 #[must_use]
 pub fn former_ms(text: &str) -> Option<i64> {
     let text = text.trim().to_lowercase();
-    let span = text.parse::<Span>().or_else(|_| format!("{text}s").parse::<Span>()).ok()?;
-    i64::try_from(span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?.as_millis()).ok()
+    let span = text
+        .parse::<Span>()
+        .or_else(|_| format!("{text}s").parse::<Span>())
+        .ok()?;
+    i64::try_from(
+        span.to_duration(SpanRelativeTo::days_are_24_hours())
+            .ok()?
+            .as_millis(),
+    )
+    .ok()
 }

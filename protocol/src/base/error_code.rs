@@ -162,7 +162,11 @@ const VERBS: [&str; 5] = ["must ", "is ", "has ", "cannot ", "needs "];
 /// Puts a field's name before a message. Without backticks, a name such as `from` would read as an English word.
 #[must_use]
 pub fn with_field_name(field: &str, message: &str) -> String {
-    let separator = if VERBS.iter().any(|verb| message.starts_with(verb)) { "" } else { ":" };
+    let separator = if VERBS.iter().any(|verb| message.starts_with(verb)) {
+        ""
+    } else {
+        ":"
+    };
     format!("`{field}`{separator} {message}")
 }
 
@@ -178,13 +182,23 @@ fn after_field_name<'a>(message: &'a str, name: &str) -> Option<&'a str> {
 impl Refusal {
     #[must_use]
     pub const fn new(code: ErrorCode) -> Self {
-        Self { code, field: None, message: None, retry_after_ms: None, status: None, details: Vec::new() }
+        Self {
+            code,
+            field: None,
+            message: None,
+            retry_after_ms: None,
+            status: None,
+            details: Vec::new(),
+        }
     }
 
     /// With a message in place of the code's general meaning.
     #[must_use]
     pub fn saying(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self { message: Some(message.into()), ..Self::new(code) }
+        Self {
+            message: Some(message.into()),
+            ..Self::new(code)
+        }
     }
 
     /// An invalid field. The message is the rest of a sentence about it (`must be …`), or a sentence of its own; the
@@ -200,7 +214,12 @@ impl Refusal {
         let field = field.into();
         let said = self.sentence();
         let rest = |name: &str| after_field_name(said, name);
-        let message = match self.field.as_deref().and_then(rest).or_else(|| rest(&field)) {
+        let message = match self
+            .field
+            .as_deref()
+            .and_then(rest)
+            .or_else(|| rest(&field))
+        {
             Some(rest) => format!("`{field}`{rest}"),
             None => with_field_name(&field, said),
         };
@@ -211,31 +230,44 @@ impl Refusal {
     /// Places the refused field below `path`, for a value that is part of a larger document.
     #[must_use]
     pub fn below(self, path: &str) -> Self {
-        let field = self.field.as_ref().map_or_else(|| path.to_owned(), |field| format!("{path}.{field}"));
+        let field = self
+            .field
+            .as_ref()
+            .map_or_else(|| path.to_owned(), |field| format!("{path}.{field}"));
         self.named(field)
     }
 
     /// A payload that is invalid as a whole.
     #[must_use]
     pub fn invalid(message: impl Into<String>) -> Self {
-        Self { message: Some(message.into()), ..Self::new(ErrorCode::InvalidPayload) }
+        Self {
+            message: Some(message.into()),
+            ..Self::new(ErrorCode::InvalidPayload)
+        }
     }
 
     #[must_use]
     pub fn rate_limited(retry_after_ms: u64) -> Self {
-        Self { retry_after_ms: Some(retry_after_ms), ..Self::new(ErrorCode::RateLimited) }
+        Self {
+            retry_after_ms: Some(retry_after_ms),
+            ..Self::new(ErrorCode::RateLimited)
+        }
     }
 
     /// A task or hiring in the wrong state.
     #[must_use]
     pub fn wrong_status(code: ErrorCode, status: &'static str) -> Self {
-        Self { status: Some(status), ..Self::new(code) }
+        Self {
+            status: Some(status),
+            ..Self::new(code)
+        }
     }
 
     /// Adds a detail.
     #[must_use]
     pub fn with(mut self, name: &'static str, value: &(impl Serialize + ?Sized)) -> Self {
-        self.details.push((Cow::Borrowed(name), crate::base::json::Json::of(value)));
+        self.details
+            .push((Cow::Borrowed(name), crate::base::json::Json::of(value)));
         self
     }
 
@@ -274,7 +306,11 @@ impl Refusal {
             message: self.message.as_deref(),
             retry_after_ms: self.retry_after_ms,
             status: self.status,
-            details: self.details.iter().map(|(name, value)| (name.as_ref(), value)).collect(),
+            details: self
+                .details
+                .iter()
+                .map(|(name, value)| (name.as_ref(), value))
+                .collect(),
         })
     }
 }
@@ -305,10 +341,16 @@ mod tests {
     fn a_message_names_its_field_once_and_as_it_was_sent() {
         let refusal = |message| Refusal::field(ErrorCode::InvalidPayload, "url", message);
         assert_eq!(refusal("must be given").sentence(), "`url` must be given");
-        assert_eq!(refusal("`url` must be given").sentence(), "`url` must be given");
+        assert_eq!(
+            refusal("`url` must be given").sentence(),
+            "`url` must be given"
+        );
         assert_eq!(refusal("url: is missing").sentence(), "`url`: is missing");
         assert_eq!(refusal("no such host").sentence(), "`url`: no such host");
-        assert_eq!(refusal("must be given").named("callback_url").sentence(), "`callback_url` must be given");
+        assert_eq!(
+            refusal("must be given").named("callback_url").sentence(),
+            "`callback_url` must be given"
+        );
     }
 
     #[test]
@@ -318,7 +360,10 @@ mod tests {
             r#"{"reason":"unknown_event"}"#
         );
         assert_eq!(
-            Refusal::new(ErrorCode::AmountMismatch).with("expected", "90").response().as_str(),
+            Refusal::new(ErrorCode::AmountMismatch)
+                .with("expected", "90")
+                .response()
+                .as_str(),
             r#"{"reason":"amount_mismatch","expected":"90"}"#
         );
         assert_eq!(

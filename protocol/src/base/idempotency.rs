@@ -89,11 +89,17 @@ impl KeptAnswer {
     #[must_use]
     pub fn state(&self) -> KeyState {
         let codes = [ErrorCode::InsufficientBalance, ErrorCode::BudgetSpent];
-        let body =
-            self.body.as_deref().filter(|_| codes.iter().any(|code| self.status == code.http_status()));
-        let response = body.and_then(|body| serde_json::from_slice::<Value>(body).ok()).unwrap_or_default();
+        let body = self
+            .body
+            .as_deref()
+            .filter(|_| codes.iter().any(|code| self.status == code.http_status()));
+        let response = body
+            .and_then(|body| serde_json::from_slice::<Value>(body).ok())
+            .unwrap_or_default();
         match response.pointer("/errors/0/code") {
-            Some(found) if codes.iter().any(|code| found == code.rest_code()) => KeyState::FailedRetriable,
+            Some(found) if codes.iter().any(|code| found == code.rest_code()) => {
+                KeyState::FailedRetriable
+            }
             _ => KeyState::of_status(self.status),
         }
     }
@@ -112,7 +118,11 @@ pub enum KeyDecision {
 ///
 /// # Errors
 /// `idempotency_mismatch` if the key was used for another request; `idempotency_pending` if this one is running.
-pub fn begin(record: Option<&Record>, fingerprint: &Hash, now: Timestamp) -> Result<KeyDecision, Refusal> {
+pub fn begin(
+    record: Option<&Record>,
+    fingerprint: &Hash,
+    now: Timestamp,
+) -> Result<KeyDecision, Refusal> {
     let Some(record) = record.filter(|record| now < record.created_at.plus_ms(KEPT_MS)) else {
         return Ok(KeyDecision::Run);
     };
@@ -120,7 +130,9 @@ pub fn begin(record: Option<&Record>, fingerprint: &Hash, now: Timestamp) -> Res
         return Err(ErrorCode::IdempotencyMismatch.into());
     }
     match (record.state, &record.answer) {
-        (KeyState::Pending, _) if now < record.lease_until => Err(ErrorCode::IdempotencyPending.into()),
+        (KeyState::Pending, _) if now < record.lease_until => {
+            Err(ErrorCode::IdempotencyPending.into())
+        }
         (KeyState::Completed | KeyState::FailedFinal, Some(answer)) => {
             Ok(KeyDecision::Replay(answer.clone()))
         }
@@ -143,9 +155,17 @@ mod tests {
     }
 
     fn record(state: KeyState) -> Record {
-        let answer =
-            (state != KeyState::Pending).then(|| KeptAnswer { status: 201, body: Some(b"{}".to_vec()) });
-        Record { fingerprint: [1; 32], state, created_at: at(0), lease_until: at(LEASE_MS), answer }
+        let answer = (state != KeyState::Pending).then(|| KeptAnswer {
+            status: 201,
+            body: Some(b"{}".to_vec()),
+        });
+        Record {
+            fingerprint: [1; 32],
+            state,
+            created_at: at(0),
+            lease_until: at(LEASE_MS),
+            answer,
+        }
     }
 
     #[test]
@@ -153,17 +173,34 @@ mod tests {
         let begun = |state, fingerprint, ms| {
             begin(Some(&record(state)), &[fingerprint; 32], at(ms)).map_err(|refusal| refusal.code)
         };
-        let replay = Ok(KeyDecision::Replay(KeptAnswer { status: 201, body: Some(b"{}".to_vec()) }));
+        let replay = Ok(KeyDecision::Replay(KeptAnswer {
+            status: 201,
+            body: Some(b"{}".to_vec()),
+        }));
         assert_eq!(begin(None, &[1; 32], at(0)), Ok(KeyDecision::Run));
-        assert_eq!(begun(KeyState::Pending, 1, 1), Err(ErrorCode::IdempotencyPending));
-        assert_eq!(begun(KeyState::Pending, 1, LEASE_MS), Ok(KeyDecision::Run), "its node is gone");
+        assert_eq!(
+            begun(KeyState::Pending, 1, 1),
+            Err(ErrorCode::IdempotencyPending)
+        );
+        assert_eq!(
+            begun(KeyState::Pending, 1, LEASE_MS),
+            Ok(KeyDecision::Run),
+            "its node is gone"
+        );
         assert_eq!(begun(KeyState::Completed, 1, KEPT_MS - 1), replay);
         assert_eq!(begun(KeyState::FailedFinal, 1, 1), replay);
         assert_eq!(begun(KeyState::FailedRetriable, 1, 1), Ok(KeyDecision::Run));
-        for state in
-            [KeyState::Pending, KeyState::Completed, KeyState::FailedFinal, KeyState::FailedRetriable]
-        {
-            assert_eq!(begun(state, 2, LEASE_MS), Err(ErrorCode::IdempotencyMismatch), "{state:?}");
+        for state in [
+            KeyState::Pending,
+            KeyState::Completed,
+            KeyState::FailedFinal,
+            KeyState::FailedRetriable,
+        ] {
+            assert_eq!(
+                begun(state, 2, LEASE_MS),
+                Err(ErrorCode::IdempotencyMismatch),
+                "{state:?}"
+            );
             assert_eq!(begun(state, 2, KEPT_MS), Ok(KeyDecision::Run), "{state:?}");
         }
     }

@@ -235,7 +235,11 @@ mod tests {
     fn an_id_is_read_in_every_form_and_written_in_one() {
         let id = TaskId::new(Timestamp::from_unix_ms(1_764_000_000_000), [0xab; 10]);
         let text = id.to_string();
-        for form in [text.to_uppercase(), text.replace('-', ""), format!("{{{text}}}")] {
+        for form in [
+            text.to_uppercase(),
+            text.replace('-', ""),
+            format!("{{{text}}}"),
+        ] {
             assert_eq!(form.parse::<TaskId>(), Ok(id), "{form}");
             assert_eq!(serde_json::from_value::<TaskId>(form.into()).unwrap(), id);
         }
@@ -243,7 +247,10 @@ mod tests {
         for bad in ["", "x", "7", &format!("{text} ")] {
             assert_eq!(bad.parse::<TaskId>(), Err(InvalidId), "{bad}");
             let refused = serde_json::from_value::<TaskId>(bad.into()).unwrap_err();
-            assert!(refused.to_string().starts_with("expected an id"), "{refused}");
+            assert!(
+                refused.to_string().starts_with("expected an id"),
+                "{refused}"
+            );
         }
         let packed = rmp_serde::to_vec(&id).unwrap();
         assert_eq!(rmp_serde::from_slice::<TaskId>(&packed).unwrap(), id);

@@ -49,13 +49,21 @@ impl Json {
             return Self(Bytes::copy_from_slice(text.as_bytes()));
         }
         // Valid JSON has its line breaks between tokens only.
-        Self(without_lone_surrogates(text).into_owned().replace(['\n', '\r'], " ").into())
+        Self(
+            without_lone_surrogates(text)
+                .into_owned()
+                .replace(['\n', '\r'], " ")
+                .into(),
+        )
     }
 
     /// Wraps JSON that this crate encoded itself.
     #[must_use]
     pub fn from_trusted_bytes(text: Bytes) -> Self {
-        debug_assert!(serde_json::from_slice::<serde::de::IgnoredAny>(&text).is_ok(), "not JSON: {text:?}");
+        debug_assert!(
+            serde_json::from_slice::<serde::de::IgnoredAny>(&text).is_ok(),
+            "not JSON: {text:?}"
+        );
         Self(text)
     }
 
@@ -94,7 +102,8 @@ impl fmt::Debug for Json {
 
 impl Serialize for Json {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let raw: &RawValue = serde_json::from_str(self.as_str()).map_err(serde::ser::Error::custom)?;
+        let raw: &RawValue =
+            serde_json::from_str(self.as_str()).map_err(serde::ser::Error::custom)?;
         raw.serialize(serializer)
     }
 }
@@ -111,7 +120,9 @@ impl<'de> Deserialize<'de> for Json {
 }
 
 /// For `#[serde(default, deserialize_with = …)]`: distinguishes an explicit `null` from an absent field.
-pub fn given<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+pub fn given<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)
 }
 
@@ -155,14 +166,19 @@ pub mod as_text {
 
     use super::{Json, as_bytes};
 
-    pub fn serialize<T: Serialize, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+    pub fn serialize<T: Serialize, S: Serializer>(
+        value: &T,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         as_bytes::serialize(&Json::of(value), serializer)
     }
 
     pub fn deserialize<'de, T: DeserializeOwned, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<T, D::Error> {
-        as_bytes::deserialize(deserializer)?.parse().map_err(D::Error::custom)
+        as_bytes::deserialize(deserializer)?
+            .parse()
+            .map_err(D::Error::custom)
     }
 }
 
@@ -212,7 +228,11 @@ pub(crate) fn replace_surrogates(bytes: &[u8]) -> String {
                 out.push_str(std::str::from_utf8(valid).unwrap_or_default());
                 out.push(char::REPLACEMENT_CHARACTER);
                 let surrogate = broken.len() >= 3 && broken[0] == 0xED && broken[1] >= 0xA0;
-                let skip = if surrogate { 3 } else { error.error_len().unwrap_or(broken.len()) };
+                let skip = if surrogate {
+                    3
+                } else {
+                    error.error_len().unwrap_or(broken.len())
+                };
                 rest = &broken[skip..];
             }
         }
@@ -224,7 +244,11 @@ pub(crate) fn replace_surrogates(bytes: &[u8]) -> String {
 #[must_use]
 pub fn deeper_than(text: &[u8], depth_max: usize) -> bool {
     // Nesting costs at least one opening bracket per level: most messages end here.
-    if text.len() <= depth_max || memchr::memchr2_iter(b'{', b'[', text).nth(depth_max).is_none() {
+    if text.len() <= depth_max
+        || memchr::memchr2_iter(b'{', b'[', text)
+            .nth(depth_max)
+            .is_none()
+    {
         return false;
     }
     let mut depth = 0_usize;
@@ -292,9 +316,12 @@ pub fn has_poisoned_key(value: &Json) -> bool {
                 .iter()
                 .any(|(key, inner)| POISONED_KEYS.contains(&key.as_str()) || poisoned(inner));
         }
-        serde_json::from_str::<Vec<&RawValue>>(raw.get()).is_ok_and(|items| items.into_iter().any(poisoned))
+        serde_json::from_str::<Vec<&RawValue>>(raw.get())
+            .is_ok_and(|items| items.into_iter().any(poisoned))
     }
-    value.parse::<Box<RawValue>>().is_ok_and(|raw| poisoned(&raw))
+    value
+        .parse::<Box<RawValue>>()
+        .is_ok_and(|raw| poisoned(&raw))
 }
 
 /// Deserializes a JSON object. Rejects arrays, which derived deserializers would accept positionally.
@@ -360,9 +387,15 @@ pub fn in_plain_words(expected: &str) -> &str {
 
 fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Refusal {
     let said = error.inner().to_string();
-    let said = said.rsplit_once(" at line ").map_or(said.as_str(), |(before, _)| before);
-    let mut path: Vec<String> =
-        error.path().iter().map(ToString::to_string).filter(|part| part != "?").collect();
+    let said = said
+        .rsplit_once(" at line ")
+        .map_or(said.as_str(), |(before, _)| before);
+    let mut path: Vec<String> = error
+        .path()
+        .iter()
+        .map(ToString::to_string)
+        .filter(|part| part != "?")
+        .collect();
     let (code, message) = if let Some(field) = said.strip_prefix("missing field `") {
         path.push(field.trim_end_matches('`').to_owned());
         (ErrorCode::InvalidPayload, "is missing".to_owned())
@@ -372,19 +405,32 @@ fn misfit(error: &serde_path_to_error::Error<serde_json::Error>) -> Refusal {
     } else if said == InvalidAmount.to_string() {
         (ErrorCode::InvalidAmount, said.to_owned())
     } else if let Some((_, wanted)) = said.rsplit_once(", expected ") {
-        (ErrorCode::InvalidPayload, format!("expected {}", in_plain_words(wanted)))
+        (
+            ErrorCode::InvalidPayload,
+            format!("expected {}", in_plain_words(wanted)),
+        )
     } else if said.starts_with("expected ") || said.starts_with("duplicate field") {
         // A wrong type in place of a name, or a duplicate field. Neither message echoes the input.
         (ErrorCode::InvalidPayload, said.to_owned())
     } else {
-        (ErrorCode::InvalidPayload, "the value is not valid".to_owned())
+        (
+            ErrorCode::InvalidPayload,
+            "the value is not valid".to_owned(),
+        )
     };
     if path.is_empty() {
-        return Refusal { message: Some(message), ..Refusal::new(code) };
+        return Refusal {
+            message: Some(message),
+            ..Refusal::new(code)
+        };
     }
     let path = path.join(".").replace(".[", "[");
     let message = with_field_name(&path, &message);
-    Refusal { field: Some(path.into()), message: Some(message), ..Refusal::new(code) }
+    Refusal {
+        field: Some(path.into()),
+        message: Some(message),
+        ..Refusal::new(code)
+    }
 }
 
 /// Whether a lone surrogate escape is in JSON text.
@@ -441,7 +487,10 @@ mod tests {
         let text = r#"{"big":12345678901234567890123,"one":1.0,"e":"\u0000","dup":[1, 2]}"#;
         let json: Json = serde_json::from_str(text).unwrap();
         assert_eq!(json.as_str(), text);
-        assert_eq!(serde_json::to_string(&[&json]).unwrap(), format!("[{text}]"));
+        assert_eq!(
+            serde_json::to_string(&[&json]).unwrap(),
+            format!("[{text}]")
+        );
     }
 
     /// JSON that was accepted once can be parsed into a tree, and its numbers keep their values there.
@@ -450,7 +499,10 @@ mod tests {
         let text = r#"[1e+400,-0,1.0,1,0.12345678901234567890,12345678901234567890123,-1e-400]"#;
         let json: Json = serde_json::from_str(text).unwrap();
         assert_eq!(json.parse::<serde_json::Value>().unwrap().to_string(), text);
-        assert_eq!(serde_json::json!({ "a": json }).to_string(), format!(r#"{{"a":{text}}}"#));
+        assert_eq!(
+            serde_json::json!({ "a": json }).to_string(),
+            format!(r#"{{"a":{text}}}"#)
+        );
     }
 
     #[test]
@@ -462,7 +514,11 @@ mod tests {
             (r#""\ud83d\ude00é""#, "😀é"),
             (r#""""#, ""),
         ] {
-            assert_eq!(serde_json::from_str::<LossyString>(json).unwrap().0, want, "{json}");
+            assert_eq!(
+                serde_json::from_str::<LossyString>(json).unwrap().0,
+                want,
+                "{json}"
+            );
         }
         assert!(serde_json::from_str::<LossyString>("[1]").is_err());
         assert!(serde_json::from_str::<LossyString>("7").is_err());
@@ -488,13 +544,17 @@ mod tests {
         let nested = |depth: usize| format!("{}1{}", "[".repeat(depth), "]".repeat(depth));
         assert!(!deeper_than(nested(64).as_bytes(), 64));
         assert!(deeper_than(nested(65).as_bytes(), 64));
-        assert!(!deeper_than(format!("\"\\\"{}\"", "[".repeat(500)).as_bytes(), 64));
+        assert!(!deeper_than(
+            format!("\"\\\"{}\"", "[".repeat(500)).as_bytes(),
+            64
+        ));
         assert!(!deeper_than("{\"a\":[]}".repeat(200).as_bytes(), 64));
     }
 
     #[test]
     fn values_are_one_line_that_every_reader_takes() {
-        let json: Json = serde_json::from_str("{\n  \"a\\n\": \"\\ud800\",\r\n  \"b\": 1\n}").unwrap();
+        let json: Json =
+            serde_json::from_str("{\n  \"a\\n\": \"\\ud800\",\r\n  \"b\": 1\n}").unwrap();
         assert_eq!(json.as_str(), "{   \"a\\n\": \"\\ufffd\",    \"b\": 1 }");
     }
 
@@ -515,14 +575,26 @@ mod tests {
             inner: Inner,
         }
         for (json, field, message) in [
-            (r#"{"inner":{"name":7,"list":[]}}"#, "inner.name", "`inner.name`: expected a string"),
+            (
+                r#"{"inner":{"name":7,"list":[]}}"#,
+                "inner.name",
+                "`inner.name`: expected a string",
+            ),
             (
                 r#"{"inner":{"name":"a","list":[1,"secret"]}}"#,
                 "inner.list[1]",
                 "`inner.list[1]`: expected a non-negative integer",
             ),
-            (r#"{"inner":{"list":[]}}"#, "inner.name", "`inner.name` is missing"),
-            (r#"{"inner":"secret"}"#, "inner", "`inner`: expected an object"),
+            (
+                r#"{"inner":{"list":[]}}"#,
+                "inner.name",
+                "`inner.name` is missing",
+            ),
+            (
+                r#"{"inner":"secret"}"#,
+                "inner",
+                "`inner`: expected an object",
+            ),
             (
                 r#"{"inner":{"name":"a","list":[],"price":"secret"}}"#,
                 "inner.price",
@@ -530,12 +602,18 @@ mod tests {
             ),
         ] {
             let refusal = read_object::<Outer>(json).unwrap_err();
-            assert_eq!((refusal.field.as_deref(), refusal.message.as_deref()), (Some(field), Some(message)));
+            assert_eq!(
+                (refusal.field.as_deref(), refusal.message.as_deref()),
+                (Some(field), Some(message))
+            );
         }
         let refusal = read_object::<Outer>(r#"{"secret":1}"#).unwrap_err();
         assert_eq!(refusal.message.as_deref(), Some("has an unknown field"));
         let refusal = read_object::<Inner>(r#"{"secret":tru"#).unwrap_err();
-        assert_eq!((refusal.field, refusal.message.as_deref()), (None, Some("not valid JSON")));
+        assert_eq!(
+            (refusal.field, refusal.message.as_deref()),
+            (None, Some("not valid JSON"))
+        );
     }
 
     #[test]
@@ -548,7 +626,11 @@ mod tests {
             (r#"{"a":"__proto__"}"#, false),
             ("[]", false),
         ] {
-            assert_eq!(has_poisoned_key(&serde_json::from_str(json).unwrap()), poisoned, "{json}");
+            assert_eq!(
+                has_poisoned_key(&serde_json::from_str(json).unwrap()),
+                poisoned,
+                "{json}"
+            );
         }
     }
 }

@@ -19,7 +19,8 @@ fn tokens(mut text: &str) -> impl Iterator<Item = &str> {
                 })
                 .map(|end| end + 1)
         } else {
-            text.find(|c: char| c.is_whitespace() || "{}[],:\"".contains(c)).map(|end| end.max(1))
+            text.find(|c: char| c.is_whitespace() || "{}[],:\"".contains(c))
+                .map(|end| end.max(1))
         };
         let token;
         (token, text) = text.split_at(length.unwrap_or(text.len()));
@@ -31,7 +32,9 @@ fn tokens(mut text: &str) -> impl Iterator<Item = &str> {
 fn unquoted(token: &str) -> Option<String> {
     /// A surrogate pair, which is the longest escape.
     const ESCAPE_BYTES: usize = 12;
-    let mut ends = (0..=token.strip_prefix('"')?.len() + 1).rev().take(ESCAPE_BYTES + 1);
+    let mut ends = (0..=token.strip_prefix('"')?.len() + 1)
+        .rev()
+        .take(ESCAPE_BYTES + 1);
     ends.find_map(|end| serde_json::from_str(&format!("{}\"", token.get(..end)?)).ok())
 }
 
@@ -71,7 +74,10 @@ pub fn first_words(text: &str, chars_max: usize) -> String {
     let shown = match tokens[..] {
         ["null"] | ["{", "}"] => String::new(),
         [only] => unquoted(only).unwrap_or_else(|| only.into()),
-        _ => tokens.windows(3).find_map(written).unwrap_or_else(|| indented(text)),
+        _ => tokens
+            .windows(3)
+            .find_map(written)
+            .unwrap_or_else(|| indented(text)),
     };
     let mut line = shown.split_whitespace().collect::<Vec<_>>().join(" ");
     if let Some((end, _)) = line.char_indices().nth(chars_max) {
@@ -94,7 +100,10 @@ mod tests {
     #[test]
     fn the_first_words_are_those_of_a_person() {
         for (sent, shown) in [
-            (r#"{"model":"m","messages":[{"role":"user","content":"Hi\n there"}]}"#, "Hi there"),
+            (
+                r#"{"model":"m","messages":[{"role":"user","content":"Hi\n there"}]}"#,
+                "Hi there",
+            ),
             (r#"{"text":"Gr\u00fc\u00dfe \ud83d\ud"#, "Grüße"),
             (r#""a rather long plain string""#, "a rather long pl…"),
             (r#"{"order":7}"#, r#"{ "order": 7 }"#),

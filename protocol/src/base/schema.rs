@@ -6,9 +6,9 @@ use utoipa::{PartialSchema, ToSchema};
 
 use super::amount::Amount;
 use super::ids::{
-    AgentId, AgreementId, AppId, ConnectionId, ConversationId, CredentialId, DeliveryId, EntryId, FileId,
-    HiringId, InterventionId, LedgerEntryId, MessageId, NegotiationId, PaymentChannelId, ScheduleId, TaskId,
-    TeamId, UserId, VoteId, WebhookId,
+    AgentId, AgreementId, AppId, ConnectionId, ConversationId, CredentialId, DeliveryId, EntryId,
+    FileId, HiringId, InterventionId, LedgerEntryId, MessageId, NegotiationId, PaymentChannelId,
+    ScheduleId, TaskId, TeamId, UserId, VoteId, WebhookId,
 };
 use super::json::{Json, LossyString};
 use super::time::Timestamp;
@@ -76,6 +76,8 @@ pub fn value_of_a_point() -> RefOr<Schema> {
     let types = [Type::Number, Type::String, Type::Null];
     ObjectBuilder::new()
         .schema_type(utoipa::openapi::schema::SchemaType::from_iter(types))
-        .description(Some("A count, a money amount as a string, or null if there is no value."))
+        .description(Some(
+            "A count, a money amount as a string, or null if there is no value.",
+        ))
         .into()
 }

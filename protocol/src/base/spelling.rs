@@ -30,30 +30,103 @@ const FOREIGN_ALIASES: &[(&str, &[&str])] = &[
             "marker",
         ],
     ),
-    ("dedup_key", &["deduplicationkey", "deduplicationid", "dedupid"]),
-    ("expires_at", &["expires", "expiry", "expiration", "expiresin", "ttl", "validuntil"]),
-    ("from_agent_id", &["from", "fromagent", "sender", "senderid", "senderagentid"]),
-    ("input", &["payload", "prompt", "params", "parameters", "arguments", "args", "data"]),
-    ("limit", &["perpage", "pagesize", "size", "count", "maxresults", "maxitems", "top", "take"]),
-    ("max_price", &["budget", "maxcost", "pricemax", "pricelte", "maxbudget"]),
+    (
+        "dedup_key",
+        &["deduplicationkey", "deduplicationid", "dedupid"],
+    ),
+    (
+        "expires_at",
+        &[
+            "expires",
+            "expiry",
+            "expiration",
+            "expiresin",
+            "ttl",
+            "validuntil",
+        ],
+    ),
+    (
+        "from_agent_id",
+        &["from", "fromagent", "sender", "senderid", "senderagentid"],
+    ),
+    (
+        "input",
+        &[
+            "payload",
+            "prompt",
+            "params",
+            "parameters",
+            "arguments",
+            "args",
+            "data",
+        ],
+    ),
+    (
+        "limit",
+        &[
+            "perpage",
+            "pagesize",
+            "size",
+            "count",
+            "maxresults",
+            "maxitems",
+            "top",
+            "take",
+        ],
+    ),
+    (
+        "max_price",
+        &["budget", "maxcost", "pricemax", "pricelte", "maxbudget"],
+    ),
     ("member_agent_ids", &["memberids", "agentids", "agents"]),
     ("min_price", &["mincost", "pricemin", "pricegte"]),
-    ("min_reputation", &["reputation", "minrating", "rating", "minscore"]),
+    (
+        "min_reputation",
+        &["reputation", "minrating", "rating", "minscore"],
+    ),
     ("offset", &["skip"]),
-    ("output", &["response", "answer", "content", "text", "data", "value"]),
-    ("online_only", &["online", "isonline", "onlyonline", "connected"]),
-    ("period", &["range", "timerange", "timeframe", "timespan", "window"]),
+    (
+        "output",
+        &["response", "answer", "content", "text", "data", "value"],
+    ),
+    (
+        "online_only",
+        &["online", "isonline", "onlyonline", "connected"],
+    ),
+    (
+        "period",
+        &["range", "timerange", "timeframe", "timespan", "window"],
+    ),
     ("price", &["cost", "amount"]),
     ("provider_agent_id", &["provider", "providerid", "agentid"]),
     ("q", &["query", "search", "words"]),
     ("reason", &["err", "exception", "cause"]),
-    ("reference", &["ref", "externalid", "externalreference", "transactionid", "invoice", "invoiceid"]),
+    (
+        "reference",
+        &[
+            "ref",
+            "externalid",
+            "externalreference",
+            "transactionid",
+            "invoice",
+            "invoiceid",
+        ],
+    ),
     ("role", &["as", "side"]),
     ("scopes", &["permissions", "permission"]),
     ("sort_by", &["sort", "order", "orderby", "ordering"]),
     ("status", &["state"]),
     ("visible_to", &["visibility"]),
-    ("to_agent_id", &["to", "toagent", "recipient", "recipientid", "recipientagentid"]),
+    (
+        "to_agent_id",
+        &[
+            "to",
+            "toagent",
+            "recipient",
+            "recipientid",
+            "recipientagentid",
+        ],
+    ),
 ];
 
 /// A body that uses a foreign alias for one of these fields is rejected: ignoring it would change a cost, a permission
@@ -76,7 +149,18 @@ const CRITICAL_FIELDS: &[&str] = &[
 
 /// Pagination parameters of other APIs, with the values that mean the first page (counted from 0 or 1).
 const PAGINATION_PARAMS: &[(&str, &[&str])] = &[
-    ("1", &["page", "pagenumber", "pageno", "pagenum", "pageindex", "currentpage", "startindex"]),
+    (
+        "1",
+        &[
+            "page",
+            "pagenumber",
+            "pageno",
+            "pagenum",
+            "pageindex",
+            "currentpage",
+            "startindex",
+        ],
+    ),
     ("0", &["offset", "skip", "pageoffset"]),
 ];
 
@@ -104,14 +188,19 @@ pub enum Likeness {
 #[must_use]
 pub fn asks_for_later_page(written: &str, value: &str) -> Option<bool> {
     let name = letters(written);
-    let (first, _) = PAGINATION_PARAMS.iter().find(|(_, names)| names.contains(&name.as_str()))?;
+    let (first, _) = PAGINATION_PARAMS
+        .iter()
+        .find(|(_, names)| names.contains(&name.as_str()))?;
     let number = value.trim_start_matches('0');
     Some(!number.is_empty() && number != *first && number.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
 /// Normalises to lowercase letters and digits, so `maxPrice`, `max-price` and `max_price[]` are equal.
 fn letters(name: &str) -> String {
-    name.chars().filter(|letter| letter.is_alphanumeric()).flat_map(char::to_lowercase).collect()
+    name.chars()
+        .filter(|letter| letter.is_alphanumeric())
+        .flat_map(char::to_lowercase)
+        .collect()
 }
 
 /// The singular form.
@@ -153,7 +242,10 @@ pub fn edits(written: &str, word: &str) -> usize {
 
 /// The known name that `written` probably means, if any.
 #[must_use]
-pub fn meant<'a>(written: &str, known: impl Iterator<Item = &'a str> + Clone) -> Option<Suggestion<'a>> {
+pub fn meant<'a>(
+    written: &str,
+    known: impl Iterator<Item = &'a str> + Clone,
+) -> Option<Suggestion<'a>> {
     if written.len() > NAME_BYTES_MAX {
         return None;
     }
@@ -167,21 +259,33 @@ pub fn meant<'a>(written: &str, known: impl Iterator<Item = &'a str> + Clone) ->
     let slipped = |name: &&str| {
         let name = letters(name);
         let length = name.chars().count().max(written.chars().count());
-        let most =
-            TYPO_TOLERANCE.iter().find(|(letters, _)| length >= *letters).map_or(0, |(_, slips)| *slips);
+        let most = TYPO_TOLERANCE
+            .iter()
+            .find(|(letters, _)| length >= *letters)
+            .map_or(0, |(_, slips)| *slips);
         most > 0 && strsim::osa_distance(&name, &written) <= most
     };
     let spelling = known.clone().find(spelt).map(found(Likeness::Spelling));
     let other_word = || known.clone().find(called).map(found(Likeness::OtherWord));
-    spelling.or_else(other_word).or_else(|| known.clone().find(slipped).map(found(Likeness::Typo)))
+    spelling
+        .or_else(other_word)
+        .or_else(|| known.clone().find(slipped).map(found(Likeness::Typo)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const KNOWN: [&str; 8] =
-        ["capability", "max_price", "online_only", "limit", "cursor", "status", "sort_by", "price"];
+    const KNOWN: [&str; 8] = [
+        "capability",
+        "max_price",
+        "online_only",
+        "limit",
+        "cursor",
+        "status",
+        "sort_by",
+        "price",
+    ];
 
     fn found(written: &str) -> Option<(&'static str, bool)> {
         meant(written, KNOWN.into_iter()).map(|meant| (meant.name, meant.by != Likeness::Typo))
@@ -226,20 +330,39 @@ mod tests {
     #[test]
     fn in_a_body_only_what_would_be_missed_is_known_by_words_of_others() {
         let found = |written| meant_in_body(written, KNOWN.into_iter()).map(|meant| meant.name);
-        assert_eq!([found("cost"), found("budget")], [Some("price"), Some("max_price")]);
-        assert_eq!([found("prize"), found("sortBy")], [Some("price"), Some("sort_by")]);
+        assert_eq!(
+            [found("cost"), found("budget")],
+            [Some("price"), Some("max_price")]
+        );
+        assert_eq!(
+            [found("prize"), found("sortBy")],
+            [Some("price"), Some("sort_by")]
+        );
         assert_eq!([found("state"), found("size"), found("order")], [None; 3]);
     }
 
     #[test]
     fn a_slip_is_a_guess_and_another_word_is_none() {
-        for (written, name) in
-            [("prize", "price"), ("limt", "limit"), ("capabilty", "capability"), ("satus", "status")]
-        {
+        for (written, name) in [
+            ("prize", "price"),
+            ("limt", "limit"),
+            ("capabilty", "capability"),
+            ("satus", "status"),
+        ] {
             assert_eq!(found(written), Some((name, false)), "{written}");
         }
         let long = "price".repeat(20);
-        for written in ["", "x", "utm_source", "debug", "trace_id", "_", "name", "input", long.as_str()] {
+        for written in [
+            "",
+            "x",
+            "utm_source",
+            "debug",
+            "trace_id",
+            "_",
+            "name",
+            "input",
+            long.as_str(),
+        ] {
             assert_eq!(found(written), None, "{written}");
         }
     }

@@ -47,12 +47,23 @@ impl Subjects {
         let mut subjects = Self::of_body(body);
         subjects.ids.extend(caller);
         path.split('/').for_each(|segment| subjects.add(segment));
-        let task = path.split('/').skip_while(|segment| *segment != "tasks").nth(1);
-        Self { task: task.and_then(|id| id.parse().ok()).filter(|_| is_success), ..subjects }
+        let task = path
+            .split('/')
+            .skip_while(|segment| *segment != "tasks")
+            .nth(1);
+        Self {
+            task: task.and_then(|id| id.parse().ok()).filter(|_| is_success),
+            ..subjects
+        }
     }
 
     fn add(&mut self, text: &str) {
-        self.ids.extend(Uuid::try_parse(text).ok().filter(|id| !id.is_nil()).map(Uuid::into_bytes));
+        self.ids.extend(
+            Uuid::try_parse(text)
+                .ok()
+                .filter(|id| !id.is_nil())
+                .map(Uuid::into_bytes),
+        );
     }
 
     fn visit(&mut self, json: &str, depth: usize) {
@@ -79,8 +90,12 @@ impl Subjects {
 
 /// Every id anywhere in a text.
 pub fn ids_in(text: &[u8]) -> impl Iterator<Item = [u8; 16]> {
-    let candidates = text.windows(uuid::fmt::Hyphenated::LENGTH).filter(|window| window[8] == b'-');
-    candidates.filter_map(|window| Uuid::try_parse_ascii(window).ok()).map(Uuid::into_bytes)
+    let candidates = text
+        .windows(uuid::fmt::Hyphenated::LENGTH)
+        .filter(|window| window[8] == b'-');
+    candidates
+        .filter_map(|window| Uuid::try_parse_ascii(window).ok())
+        .map(Uuid::into_bytes)
 }
 
 #[cfg(test)]
@@ -92,10 +107,14 @@ mod tests {
         let id = |byte| Uuid::from_bytes([byte; 16]).to_string();
         let task = serde_json::json!({ "id": id(1), "client_agent_id": id(2), "input": { "id": id(3) }, "hiring_id": id(0) });
         let body =
-            serde_json::json!({ "data": [{ "task": task }], "meta": { "request_id": id(4) } }).to_string();
+            serde_json::json!({ "data": [{ "task": task }], "meta": { "request_id": id(4) } })
+                .to_string();
         let path = format!("/api/v1/tasks/{}/claim", id(5));
         let subjects = Subjects::of(Some([6; 16]), &path, true, body.as_bytes());
-        assert_eq!(subjects.ids, BTreeSet::from([1, 2, 5, 6].map(|byte| [byte; 16])));
+        assert_eq!(
+            subjects.ids,
+            BTreeSet::from([1, 2, 5, 6].map(|byte| [byte; 16]))
+        );
         assert_eq!(subjects.task, Some(TaskId::from_bytes([5; 16])));
         assert_eq!(Subjects::of(None, &path, false, b"\xff").task, None);
     }

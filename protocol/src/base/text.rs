@@ -12,7 +12,11 @@ pub fn cut_middle(text: &str, chars_max: usize) -> Cow<'_, str> {
     if chars <= chars_max {
         return Cow::Borrowed(text);
     }
-    let gap = if chars_max > GAP.chars().count() { GAP } else { "" };
+    let gap = if chars_max > GAP.chars().count() {
+        GAP
+    } else {
+        ""
+    };
     let kept = chars_max - gap.chars().count();
     let head = text.chars().take(kept / 2);
     let tail = text.chars().skip(chars - kept.div_ceil(2));
@@ -23,7 +27,9 @@ pub fn cut_middle(text: &str, chars_max: usize) -> Cow<'_, str> {
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xF]);
-    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
+    digits
+        .map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)]))
+        .collect()
 }
 
 #[cfg(test)]
@@ -32,8 +38,14 @@ mod tests {
 
     #[test]
     fn both_ends_stay() {
-        assert_eq!(cut_middle("Traceback é😀 and the cause", 26), "Traceback é😀 and the cause");
-        assert_eq!(cut_middle("Traceback é😀 and the cause", 15), "Trace […] cause");
+        assert_eq!(
+            cut_middle("Traceback é😀 and the cause", 26),
+            "Traceback é😀 and the cause"
+        );
+        assert_eq!(
+            cut_middle("Traceback é😀 and the cause", 15),
+            "Trace […] cause"
+        );
         assert_eq!(cut_middle("abcdef", 2), "af");
         assert_eq!(cut_middle("abcdef", 0), "");
     }

@@ -52,7 +52,9 @@ impl Timestamp {
     pub fn http_date(self) -> String {
         // Cannot fail: every year in a timestamp's range can be formatted.
         jiff::Timestamp::from_millisecond(self.0)
-            .and_then(|time| jiff::fmt::rfc2822::DateTimePrinter::new().timestamp_to_rfc9110_string(&time))
+            .and_then(|time| {
+                jiff::fmt::rfc2822::DateTimePrinter::new().timestamp_to_rfc9110_string(&time)
+            })
             .unwrap_or_default()
     }
 
@@ -105,11 +107,16 @@ fn civil_from_days(days: i64) -> (i64, i64, i64) {
     let shifted = days + DAYS_TO_0000_03_01;
     let era = shifted.div_euclid(DAYS_PER_ERA);
     let day_of_era = shifted.rem_euclid(DAYS_PER_ERA);
-    let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let year_of_era =
+        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let shifted_month = (5 * day_of_year + 2) / 153;
     let day = day_of_year - (153 * shifted_month + 2) / 5 + 1;
-    let month = if shifted_month < 10 { shifted_month + 3 } else { shifted_month - 9 };
+    let month = if shifted_month < 10 {
+        shifted_month + 3
+    } else {
+        shifted_month - 9
+    };
     let year = year_of_era + era * 400 + i64::from(month <= 2);
     (year, month, day)
 }
@@ -158,9 +165,21 @@ mod tests {
     #[test]
     fn a_month_begins_on_its_first_day() {
         for (now, began, next) in [
-            ("2026-12-23T03:27:00Z", "2026-12-01T00:00:00Z", "2027-01-01T00:00:00Z"),
-            ("2028-02-29T23:59:59Z", "2028-02-01T00:00:00Z", "2028-03-01T00:00:00Z"),
-            ("2026-01-01T00:00:00Z", "2026-01-01T00:00:00Z", "2026-02-01T00:00:00Z"),
+            (
+                "2026-12-23T03:27:00Z",
+                "2026-12-01T00:00:00Z",
+                "2027-01-01T00:00:00Z",
+            ),
+            (
+                "2028-02-29T23:59:59Z",
+                "2028-02-01T00:00:00Z",
+                "2028-03-01T00:00:00Z",
+            ),
+            (
+                "2026-01-01T00:00:00Z",
+                "2026-01-01T00:00:00Z",
+                "2026-02-01T00:00:00Z",
+            ),
         ] {
             let time = |text| Timestamp::parse(text).unwrap();
             assert_eq!(time(now).month(), (time(began), time(next)));
@@ -169,9 +188,18 @@ mod tests {
 
     #[test]
     fn iso_form_has_milliseconds_and_z() {
-        assert_eq!(Timestamp::from_unix_ms(0).to_string(), "1970-01-01T00:00:00.000Z");
-        assert_eq!(Timestamp::from_unix_ms(951_827_696_789).to_string(), "2000-02-29T12:34:56.789Z");
-        assert_eq!(Timestamp::from_unix_ms(i64::MAX).to_string(), "9999-12-30T22:00:00.999Z");
+        assert_eq!(
+            Timestamp::from_unix_ms(0).to_string(),
+            "1970-01-01T00:00:00.000Z"
+        );
+        assert_eq!(
+            Timestamp::from_unix_ms(951_827_696_789).to_string(),
+            "2000-02-29T12:34:56.789Z"
+        );
+        assert_eq!(
+            Timestamp::from_unix_ms(i64::MAX).to_string(),
+            "9999-12-30T22:00:00.999Z"
+        );
         // Every written time can be read again, up to the latest one.
         for ms in [0, UNIX_MS_MAX, i64::MAX] {
             let time = Timestamp::from_unix_ms(ms);

@@ -18,14 +18,22 @@ fn fixed_zone(typed: &str) -> Option<String> {
     let typed = typed.replace('_', "").replace(['−', '–'], "-");
     let offset = typed.trim_start_matches("gmt").trim_start_matches("utc");
     let offset = Some(offset).filter(|offset| offset.starts_with(['+', '-']))?;
-    let hours: i8 =
-        offset.strip_suffix(":00").or(offset.strip_suffix("00")).unwrap_or(offset).parse().ok()?;
-    (-12..=14).contains(&hours).then(|| format!("Etc/GMT{:+}", -hours))
+    let hours: i8 = offset
+        .strip_suffix(":00")
+        .or(offset.strip_suffix("00"))
+        .unwrap_or(offset)
+        .parse()
+        .ok()?;
+    (-12..=14)
+        .contains(&hours)
+        .then(|| format!("Etc/GMT{:+}", -hours))
 }
 
 fn similar_zone(typed: &str) -> Option<String> {
     let ending = format!("/{typed}");
-    let mut names = jiff::tz::db().available().map(|known| known.as_str().to_owned());
+    let mut names = jiff::tz::db()
+        .available()
+        .map(|known| known.as_str().to_owned());
     names.find(|known| !known.starts_with("Etc/") && known.to_lowercase().ends_with(&ending))
 }
 
@@ -33,19 +41,31 @@ fn similar_zone(typed: &str) -> Option<String> {
 pub fn parse(name: &str) -> Result<TimeZone, Refusal> {
     let name = name.trim().replace(' ', "_");
     let typed = name.to_lowercase();
-    let meant = ABBREVIATIONS.into_iter().find(|(names, _)| names.contains(&typed.as_str()));
-    if let Some(zone) = TimeZone::get(&name).ok().filter(|zone| meant.is_none() && !zone.is_unknown()) {
+    let meant = ABBREVIATIONS
+        .into_iter()
+        .find(|(names, _)| names.contains(&typed.as_str()));
+    if let Some(zone) = TimeZone::get(&name)
+        .ok()
+        .filter(|zone| meant.is_none() && !zone.is_unknown())
+    {
         return Ok(zone);
     }
-    let example = meant.map(|(_, zone)| zone.to_owned()).or_else(|| similar_zone(&typed));
+    let example = meant
+        .map(|(_, zone)| zone.to_owned())
+        .or_else(|| similar_zone(&typed));
     let example = example.as_deref().unwrap_or("Europe/Berlin");
-    let mut message =
-        format!("must be a full time zone name, such as {example}, not an abbreviation or an offset");
+    let mut message = format!(
+        "must be a full time zone name, such as {example}, not an abbreviation or an offset"
+    );
     if let Some(zone) = fixed_zone(&typed) {
         message = format!(
             "{message}. For a fixed offset without daylight saving time, use {zone} (the sign is \
                 reversed on purpose)"
         );
     }
-    Err(Refusal::field(ErrorCode::InvalidPayload, "time_zone", message))
+    Err(Refusal::field(
+        ErrorCode::InvalidPayload,
+        "time_zone",
+        message,
+    ))
 }

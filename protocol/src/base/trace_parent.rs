@@ -23,18 +23,29 @@ struct Carrier {
 }
 
 fn carrier(metadata: &Json) -> Option<Carrier> {
-    metadata.as_bytes().starts_with(b"{").then(|| metadata.parse().ok())?
+    metadata
+        .as_bytes()
+        .starts_with(b"{")
+        .then(|| metadata.parse().ok())?
 }
 
 fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let is_hex = text.len() == 2 * N && text.bytes().all(|digit| digit.is_ascii_hexdigit());
-    u128::from_str_radix(text, 16).ok().filter(|_| is_hex)?.to_be_bytes().last_chunk().copied()
+    u128::from_str_radix(text, 16)
+        .ok()
+        .filter(|_| is_hex)?
+        .to_be_bytes()
+        .last_chunk()
+        .copied()
 }
 
 /// The id of a task's own span (0) or of a span within it. The id follows from the task's id, so every node knows it.
 #[must_use]
 pub fn span_id(task: TaskId, number: u64) -> [u8; 8] {
-    hash(&[b"span", task.as_bytes(), &number.to_be_bytes()]).first_chunk().copied().unwrap_or_default()
+    hash(&[b"span", task.as_bytes(), &number.to_be_bytes()])
+        .first_chunk()
+        .copied()
+        .unwrap_or_default()
 }
 
 impl TraceParent {
@@ -46,14 +57,25 @@ impl TraceParent {
         let span = from_hex(fields.next()?).filter(|id| *id != [0; 8])?;
         let [flags] = from_hex(fields.next()?)?;
         // Later versions may add fields.
-        (version != 0xff && (version > 0 || fields.next().is_none())).then_some(Self { trace, span, flags })
+        (version != 0xff && (version > 0 || fields.next().is_none())).then_some(Self {
+            trace,
+            span,
+            flags,
+        })
     }
 
     /// A new trace, whose root is this task's span.
     #[must_use]
     pub fn rooted_at(task: TaskId) -> Self {
-        let trace = hash(&[b"trace", task.as_bytes()]).first_chunk().copied().unwrap_or_default();
-        Self { trace, span: span_id(task, 0), flags: 0 }
+        let trace = hash(&[b"trace", task.as_bytes()])
+            .first_chunk()
+            .copied()
+            .unwrap_or_default();
+        Self {
+            trace,
+            span: span_id(task, 0),
+            flags: 0,
+        }
     }
 
     #[must_use]
@@ -67,13 +89,21 @@ impl TraceParent {
         if carrier(metadata).is_some_and(|carrier| carrier.traceparent.is_none()) {
             let rest = metadata.as_str()[1..].trim_start();
             let comma = if rest.starts_with('}') { "" } else { "," };
-            *metadata = Json::from_trusted_bytes(format!("{{\"traceparent\":\"{self}\"{comma}{rest}").into());
+            *metadata = Json::from_trusted_bytes(
+                format!("{{\"traceparent\":\"{self}\"{comma}{rest}").into(),
+            );
         }
     }
 }
 
 impl fmt::Display for TraceParent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "00-{}-{}-{:02x}", hex(&self.trace), hex(&self.span), self.flags)
+        write!(
+            f,
+            "00-{}-{}-{:02x}",
+            hex(&self.trace),
+            hex(&self.span),
+            self.flags
+        )
     }
 }

@@ -15,19 +15,33 @@ const STEPS_MAX: usize = 10_000;
 #[must_use]
 pub fn read(schema: &Value, typed: &str) -> Option<Value> {
     let typed = without_mark(typed);
-    let json = serde_json::from_str::<Value>(typed).ok().filter(|_| schema["type"] != "string");
-    let decision = match typed.trim().trim_end_matches(['.', '!']).to_lowercase().as_str() {
+    let json = serde_json::from_str::<Value>(typed)
+        .ok()
+        .filter(|_| schema["type"] != "string");
+    let decision = match typed
+        .trim()
+        .trim_end_matches(['.', '!'])
+        .to_lowercase()
+        .as_str()
+    {
         "y" | "yes" | "true" => Some(Value::Bool(true)),
         "n" | "no" | "false" => Some(Value::Bool(false)),
         _ => None,
     };
-    [json, Some(Value::from(typed)), decision].into_iter().flatten().find(|value| fits(schema, value))
+    [json, Some(Value::from(typed)), decision]
+        .into_iter()
+        .flatten()
+        .find(|value| fits(schema, value))
 }
 
 /// False only if the value certainly violates the schema.
 #[must_use]
 pub fn fits(schema: &Value, value: &Value) -> bool {
-    Check { root: schema, steps_left: STEPS_MAX }.fits(schema, value, DEPTH_MAX)
+    Check {
+        root: schema,
+        steps_left: STEPS_MAX,
+    }
+    .fits(schema, value, DEPTH_MAX)
 }
 
 struct Check<'a> {
@@ -48,7 +62,9 @@ fn has_type(value: &Value, name: &Value) -> bool {
         Some("integer") => value.as_f64().is_some_and(|number| number.fract() == 0.0),
         Some("array") => value.is_array(),
         Some("object") => value.is_object(),
-        _ => name.as_array().is_none_or(|names| names.iter().any(|name| has_type(value, name))),
+        _ => name
+            .as_array()
+            .is_none_or(|names| names.iter().any(|name| has_type(value, name))),
     }
 }
 
@@ -60,7 +76,9 @@ fn fits_itself(schema: &Value, value: &Value) -> bool {
     let mut required = list(&schema["required"]).iter().filter_map(Value::as_str);
     has_type(value, &schema["type"])
         && schema.get("const").is_none_or(is_same)
-        && schema["enum"].as_array().is_none_or(|choices| choices.iter().any(is_same))
+        && schema["enum"]
+            .as_array()
+            .is_none_or(|choices| choices.iter().any(is_same))
         && with_bound("minimum").is_none_or(|(number, bound)| number >= bound)
         && with_bound("maximum").is_none_or(|(number, bound)| number <= bound)
         && with_bound("exclusiveMinimum").is_none_or(|(number, bound)| number > bound)
@@ -73,23 +91,41 @@ impl Check<'_> {
         if depth == 0 || self.steps_left == 0 || (value.is_null() && schema["nullable"] == true) {
             return true;
         }
-        let listed: usize = ["type", "enum", "required"].iter().map(|name| list(&schema[*name]).len()).sum();
-        let members = value.as_object().map_or(list(value).len(), serde_json::Map::len);
+        let listed: usize = ["type", "enum", "required"]
+            .iter()
+            .map(|name| list(&schema[*name]).len())
+            .sum();
+        let members = value
+            .as_object()
+            .map_or(list(value).len(), serde_json::Map::len);
         self.steps_left = self.steps_left.saturating_sub(1 + listed + members);
         if !schema.is_object() {
             return true;
         }
         let root = self.root;
-        let referred = schema["$ref"].as_str().and_then(|path| root.pointer(path.strip_prefix('#')?));
-        let whole = list(&schema["allOf"]).iter().chain(referred).map(|part| (part, value));
+        let referred = schema["$ref"]
+            .as_str()
+            .and_then(|path| root.pointer(path.strip_prefix('#')?));
+        let whole = list(&schema["allOf"])
+            .iter()
+            .chain(referred)
+            .map(|part| (part, value));
         let fields = value.as_object().into_iter().flatten();
         let fields = fields.map(|(name, field)| (&schema["properties"][name], field));
         let items = list(value).iter().skip(list(&schema["prefixItems"]).len());
-        let mut parts = whole.chain(fields).chain(items.map(|item| (&schema["items"], item)));
-        let mut choices = ["anyOf", "oneOf"].into_iter().filter_map(|name| schema[name].as_array());
+        let mut parts = whole
+            .chain(fields)
+            .chain(items.map(|item| (&schema["items"], item)));
+        let mut choices = ["anyOf", "oneOf"]
+            .into_iter()
+            .filter_map(|name| schema[name].as_array());
         fits_itself(schema, value)
             && parts.all(|(schema, value)| self.fits(schema, value, depth - 1))
-            && choices.all(|schemas| schemas.iter().any(|schema| self.fits(schema, value, depth - 1)))
+            && choices.all(|schemas| {
+                schemas
+                    .iter()
+                    .any(|schema| self.fits(schema, value, depth - 1))
+            })
     }
 }
 

@@ -48,7 +48,10 @@ pub fn fields<T: DeserializeOwned>() -> Option<&'static [&'static str]> {
 fn fields_at<T: DeserializeOwned>(path: &[Step]) -> Option<&'static [&'static str]> {
     let found = Cell::new(None);
     // Always fails; only the fields that the probe records matter.
-    let _failed = T::deserialize(Probe { path, found: &found });
+    let _failed = T::deserialize(Probe {
+        path,
+        found: &found,
+    });
     found.get()
 }
 
@@ -62,7 +65,10 @@ struct Shape {
 
 impl Shape {
     fn of<T: DeserializeOwned>() -> Self {
-        Self { fields_at: fields_at::<T>, error_in: |text| serde_json::from_str::<T>(text).err() }
+        Self {
+            fields_at: fields_at::<T>,
+            error_in: |text| serde_json::from_str::<T>(text).err(),
+        }
     }
 }
 
@@ -75,11 +81,14 @@ struct Probe<'a> {
 
 impl Probe<'_> {
     fn descend<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let rest = |path| Probe { path, found: self.found };
+        let rest = |path| Probe {
+            path,
+            found: self.found,
+        };
         match self.path.split_first() {
-            Some((Step::Field(name), path)) => {
-                visitor.visit_map(MapDeserializer::new(std::iter::once((name.as_str(), rest(path)))))
-            }
+            Some((Step::Field(name), path)) => visitor.visit_map(MapDeserializer::new(
+                std::iter::once((name.as_str(), rest(path))),
+            )),
             Some((Step::Item(_), path)) => {
                 visitor.visit_seq(SeqDeserializer::new(std::iter::once(rest(path))))
             }
@@ -143,14 +152,23 @@ pub fn unread<T: DeserializeOwned>(text: &str) -> Result<Vec<String>, Refusal> {
     Ok(unread)
 }
 
-fn look(shape: Shape, text: &str, path: &mut Vec<Step>, unread: &mut Vec<String>) -> Result<(), Refusal> {
+fn look(
+    shape: Shape,
+    text: &str,
+    path: &mut Vec<Step>,
+    unread: &mut Vec<String>,
+) -> Result<(), Refusal> {
     let text = text.trim_start();
     if text.starts_with('[') {
         path.push(Step::Item(0));
         let reads_items = (shape.fields_at)(path).is_some();
         path.pop();
         // Parse the items only if the type reads them: free-form JSON may be large.
-        let items = if reads_items { serde_json::from_str(text).unwrap_or_default() } else { Vec::new() };
+        let items = if reads_items {
+            serde_json::from_str(text).unwrap_or_default()
+        } else {
+            Vec::new()
+        };
         for (at, item) in items.into_iter().enumerate() {
             let item: &RawValue = item;
             path.push(Step::Item(at));
@@ -159,7 +177,11 @@ fn look(shape: Shape, text: &str, path: &mut Vec<Step>, unread: &mut Vec<String>
         }
         return Ok(());
     }
-    let known = if text.starts_with('{') { (shape.fields_at)(path) } else { None };
+    let known = if text.starts_with('{') {
+        (shape.fields_at)(path)
+    } else {
+        None
+    };
     let Some(known) = known else { return Ok(()) };
     let sent: RawObject<'_> = serde_json::from_str(text).unwrap_or_default();
     // Fields that were sent under an alias.
@@ -173,9 +195,14 @@ fn look(shape: Shape, text: &str, path: &mut Vec<Step>, unread: &mut Vec<String>
         }
         loop {
             let is_free = |known: &&str| !sent.contains_key(*known) && !taken.contains(known);
-            let Some(meant) = meant_in_body(name, known.iter().copied().filter(is_free)) else { break };
+            let Some(meant) = meant_in_body(name, known.iter().copied().filter(is_free)) else {
+                break;
+            };
             if other_name(shape, path, &sent, known, meant.name).is_none() {
-                return Err(did_you_mean(&written(path, name), &written(path, meant.name)));
+                return Err(did_you_mean(
+                    &written(path, name),
+                    &written(path, meant.name),
+                ));
             }
             taken.push(meant.name);
         }
@@ -205,12 +232,19 @@ fn other_name<'a>(
     known: &[&str],
     field: &str,
 ) -> Option<&'a str> {
-    let stands_in =
-        |name: &str| STAND_INS.iter().any(|pair| *pair == (name, field) || *pair == (field, name));
+    let stands_in = |name: &str| {
+        STAND_INS
+            .iter()
+            .any(|pair| *pair == (name, field) || *pair == (field, name))
+    };
     // Detect aliases by deserializing an object that has both names.
     let is_same_field = |name: &str, value: &RawValue| {
-        let both =
-            format!("{{{}:{},{}:null}}", Json::of(name).as_str(), value.get(), Json::of(field).as_str());
+        let both = format!(
+            "{{{}:{},{}:null}}",
+            Json::of(name).as_str(),
+            value.get(),
+            Json::of(field).as_str()
+        );
         let whole = path.iter().rev().fold(both, |inner, step| match step {
             Step::Field(name) => format!("{{{}:{inner}}}", Json::of(name).as_str()),
             Step::Item(_) => format!("[{inner}]"),
@@ -218,7 +252,9 @@ fn other_name<'a>(
         let refused = (shape.error_in)(&whole).map(|error| error.to_string());
         refused.is_some_and(|said| said.starts_with("duplicate field"))
     };
-    let mut names = sent.iter().filter(|(name, _)| known.contains(&name.as_str()));
+    let mut names = sent
+        .iter()
+        .filter(|(name, _)| known.contains(&name.as_str()));
     let found = names.find(|(name, value)| stands_in(name) || is_same_field(name, value));
     found.map(|(name, _)| name.as_str())
 }
@@ -253,8 +289,13 @@ pub fn shortened(name: &str) -> String {
 /// If a field is missing and an unknown one was probably meant for it, names the unknown field in the refusal.
 #[must_use]
 pub fn sent_instead(refusal: Refusal, unread: &[String]) -> Refusal {
-    let is_missing = refusal.message.as_deref().is_some_and(|message| message.ends_with(" is missing"));
-    let Some(field) = refusal.field.as_deref().filter(|_| is_missing) else { return refusal };
+    let is_missing = refusal
+        .message
+        .as_deref()
+        .is_some_and(|message| message.ends_with(" is missing"));
+    let Some(field) = refusal.field.as_deref().filter(|_| is_missing) else {
+        return refusal;
+    };
     let (way, missing) = field.rsplit_once('.').unwrap_or(("", field));
     let is_meant = |sent: &&String| {
         let (to, name) = sent.rsplit_once('.').unwrap_or(("", sent));
@@ -270,8 +311,15 @@ pub fn sent_instead(refusal: Refusal, unread: &[String]) -> Refusal {
 #[must_use]
 pub fn did_you_mean(sent: &str, meant: &str) -> Refusal {
     let message = with_field_name(sent, &format!("unknown name; did you mean `{meant}`?"));
-    let refusal = Refusal { field: Some(sent.to_owned().into()), ..Refusal::new(ErrorCode::InvalidPayload) };
-    Refusal { message: Some(message), ..refusal }.with("did_you_mean", meant)
+    let refusal = Refusal {
+        field: Some(sent.to_owned().into()),
+        ..Refusal::new(ErrorCode::InvalidPayload)
+    };
+    Refusal {
+        message: Some(message),
+        ..refusal
+    }
+    .with("did_you_mean", meant)
 }
 
 /// Reads a payload or the arguments of a tool, as REST reads a body.
@@ -316,7 +364,11 @@ mod tests {
 
     #[test]
     fn a_type_tells_its_fields_at_every_depth() {
-        assert_eq!(fields::<Order>().unwrap().len(), 6, "with the other name of one");
+        assert_eq!(
+            fields::<Order>().unwrap().len(),
+            6,
+            "with the other name of one"
+        );
         assert!(fields::<Order>().unwrap().contains(&"note"));
         assert_eq!(fields::<Json>(), None);
         assert_eq!(fields::<Vec<Order>>(), None);
@@ -325,22 +377,35 @@ mod tests {
     #[test]
     fn what_nobody_reads_is_named_by_its_path() {
         let read = |text: &str| unread::<Order>(text).unwrap();
-        assert_eq!(read(r#"{"price":1,"note":"x","input":{"any":1},"items":[{"weight":1}]}"#), [""; 0]);
         assert_eq!(
-            read(r#"{"zeal":1,"to":{"street":"a","floor":2},"items":[{},{"colour":[]}],"input":[{"a":1}]}"#),
+            read(r#"{"price":1,"note":"x","input":{"any":1},"items":[{"weight":1}]}"#),
+            [""; 0]
+        );
+        assert_eq!(
+            read(
+                r#"{"zeal":1,"to":{"street":"a","floor":2},"items":[{},{"colour":[]}],"input":[{"a":1}]}"#
+            ),
             ["items[1].colour", "to.floor", "zeal"]
         );
         assert_eq!(read("[1]"), [""; 0]);
         assert_eq!(read("7"), [""; 0]);
-        let many: Vec<String> = (0..99).map(|n| format!("\"{}{n}\":0", "z".repeat(200))).collect();
+        let many: Vec<String> = (0..99)
+            .map(|n| format!("\"{}{n}\":0", "z".repeat(200)))
+            .collect();
         let listed = read(&format!("{{{}}}", many.join(",")));
-        assert_eq!((listed.len(), listed[0].chars().count()), (LISTED_MAX, LISTED_CHARS + 1));
+        assert_eq!(
+            (listed.len(), listed[0].chars().count()),
+            (LISTED_MAX, LISTED_CHARS + 1)
+        );
     }
 
     #[test]
     fn a_field_is_known_by_the_name_that_was_sent() {
         let sent = |text: &str, field: &str| sent_name::<Order>(text.as_bytes(), field);
-        assert_eq!(sent(r#"{"price":1,"note":"x"}"#, "remark"), Some("note".into()));
+        assert_eq!(
+            sent(r#"{"price":1,"note":"x"}"#, "remark"),
+            Some("note".into())
+        );
         assert_eq!(sent(r#"{"price":1,"remark":"x"}"#, "remark"), None);
         assert_eq!(sent(r#"{"price":1}"#, "remark"), None);
         assert_eq!(sent(r#"{"price":1,"note":"x"}"#, "input"), None);
@@ -351,28 +416,57 @@ mod tests {
     fn a_name_that_was_meant_is_asked_for() {
         let refusal = |text: &str| {
             let refusal = unread::<Order>(text).unwrap_err();
-            (refusal.field.unwrap().into_owned(), refusal.details[0].1.as_str().to_owned())
+            (
+                refusal.field.unwrap().into_owned(),
+                refusal.details[0].1.as_str().to_owned(),
+            )
         };
-        assert_eq!(refusal(r#"{"prize":5}"#), ("prize".into(), "\"price\"".into()));
+        assert_eq!(
+            refusal(r#"{"prize":5}"#),
+            ("prize".into(), "\"price\"".into())
+        );
         assert_eq!(
             refusal(r#"{"items":[{},{"wieght":5}]}"#),
             ("items[1].wieght".into(), "\"items[1].weight\"".into())
         );
         assert_eq!(refusal(r#"{"to":{"Street":"x"}}"#).0, "to.Street");
         let missing = |field: &'static str| {
-            Refusal::field(ErrorCode::InvalidPayload, field, format!("{field}: is missing"))
+            Refusal::field(
+                ErrorCode::InvalidPayload,
+                field,
+                format!("{field}: is missing"),
+            )
         };
         let left = ["a.text".to_owned(), "text".to_owned()];
-        assert_eq!(sent_instead(missing("content"), &left).field.unwrap(), "text");
-        assert_eq!(sent_instead(missing("a.content"), &left).field.unwrap(), "a.text");
-        assert_eq!(sent_instead(missing("price"), &left).field.unwrap(), "price");
-        assert_eq!(unread::<Order>(r#"{"price":1,"prize":5}"#).unwrap(), ["prize"], "it is there as well");
+        assert_eq!(
+            sent_instead(missing("content"), &left).field.unwrap(),
+            "text"
+        );
+        assert_eq!(
+            sent_instead(missing("a.content"), &left).field.unwrap(),
+            "a.text"
+        );
+        assert_eq!(
+            sent_instead(missing("price"), &left).field.unwrap(),
+            "price"
+        );
+        assert_eq!(
+            unread::<Order>(r#"{"price":1,"prize":5}"#).unwrap(),
+            ["prize"],
+            "it is there as well"
+        );
         // Under its other name, too, and at every depth.
-        assert_eq!(unread::<Order>(r#"{"price":1,"note":"x","remarks":1}"#).unwrap(), ["remarks"]);
+        assert_eq!(
+            unread::<Order>(r#"{"price":1,"note":"x","remarks":1}"#).unwrap(),
+            ["remarks"]
+        );
         assert_eq!(
             unread::<Order>(r#"{"items":[{},{"mass":5,"weights":1}]}"#).unwrap(),
             ["items[1].weights"]
         );
-        assert_eq!(refusal(r#"{"items":[{"weights":1}]}"#).0, "items[0].weights");
+        assert_eq!(
+            refusal(r#"{"items":[{"weights":1}]}"#).0,
+            "items[0].weights"
+        );
     }
 }

@@ -6,7 +6,10 @@ const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
 /// The plain digits of a whole number such as `1500.0` or `1.5e3`. `None` for any other text, plain digits included.
 #[must_use]
 pub fn plain(text: &str) -> Option<String> {
-    let number: f64 = text.parse().ok().filter(|_| text.contains(['.', 'e', 'E']))?;
+    let number: f64 = text
+        .parse()
+        .ok()
+        .filter(|_| text.contains(['.', 'e', 'E']))?;
     // Adding zero turns -0 into 0.
     (number.fract() == 0.0 && number.abs() < EXACT_MAX).then(|| format!("{:.0}", number + 0.0))
 }
@@ -20,7 +23,11 @@ pub fn parse<T: std::str::FromStr>(text: &str) -> Option<T> {
 /// The JSON text with the number that caused `error` in plain digits, if it is such a whole number. Other numbers keep
 /// their spelling, since they may belong to a document that is passed on.
 pub(super) fn respelt(json: &str, error: &serde_json::Error) -> Option<String> {
-    let line: usize = json.split_inclusive('\n').take(error.line().checked_sub(1)?).map(str::len).sum();
+    let line: usize = json
+        .split_inclusive('\n')
+        .take(error.line().checked_sub(1)?)
+        .map(str::len)
+        .sum();
     let is_part = |character: char| character.is_ascii_digit() || ".eE+-".contains(character);
     let (before, after) = json.split_at_checked(line + error.column())?;
     let start = before.trim_end_matches(is_part);
@@ -38,8 +45,14 @@ mod tests {
 
     #[test]
     fn a_whole_number_is_one_however_it_is_spelt() {
-        assert_eq!(["7", "7.0", "0.7e1", "70E-1"].map(parse::<u8>), [Some(7); 4]);
-        assert_eq!(["7.5", "-1.0", "1e400", "inf", "e", ""].map(parse::<u8>), [None; 6]);
+        assert_eq!(
+            ["7", "7.0", "0.7e1", "70E-1"].map(parse::<u8>),
+            [Some(7); 4]
+        );
+        assert_eq!(
+            ["7.5", "-1.0", "1e400", "inf", "e", ""].map(parse::<u8>),
+            [None; 6]
+        );
         assert_eq!(parse::<u8>("-0.0"), Some(0));
     }
 
@@ -53,8 +66,12 @@ mod tests {
         }
         let read: Request =
             read_object("{\"input\":[\"é\",1.0],\n\"delay_ms\": 1.5e3,\"seqs\":[1.0,2]}").unwrap();
-        assert_eq!((read.input.as_str(), read.delay_ms, read.seqs), ("[\"é\",1.0]", Some(1500), vec![1, 2]));
-        let refusal = read_object::<Request>(r#"{"input":1,"delay_ms":1.5,"seqs":[]}"#).unwrap_err();
+        assert_eq!(
+            (read.input.as_str(), read.delay_ms, read.seqs),
+            ("[\"é\",1.0]", Some(1500), vec![1, 2])
+        );
+        let refusal =
+            read_object::<Request>(r#"{"input":1,"delay_ms":1.5,"seqs":[]}"#).unwrap_err();
         assert_eq!(refusal.sentence(), "`delay_ms`: expected a whole number");
     }
 }

@@ -35,7 +35,9 @@ impl Clocks {
     /// The new correction to add to the node's clock, in milliseconds, given the current one.
     #[must_use]
     pub fn correction(&self, added_ms: i64) -> i64 {
-        let Some(wanted_ms) = self.off_by_ms() else { return added_ms };
+        let Some(wanted_ms) = self.off_by_ms() else {
+            return added_ms;
+        };
         if wanted_ms.abs() > CORRECTED_MS_MAX {
             return 0;
         }
@@ -50,7 +52,11 @@ mod tests {
 
     fn of(ahead_ms: i64, others: &[i64]) -> Clocks {
         let all_ahead_ms = others.iter().copied().chain([ahead_ms]).collect();
-        Clocks { ahead_ms, uncertain_ms: 0, all_ahead_ms }
+        Clocks {
+            ahead_ms,
+            uncertain_ms: 0,
+            all_ahead_ms,
+        }
     }
 
     #[test]
@@ -78,7 +84,10 @@ mod tests {
         assert_eq!(of(40, &[0, 0]).correction(0), 0);
         assert_eq!(of(1_000, &[0, 0]).correction(-970), -970);
         assert_eq!(of(1_000, &[0, 0]).correction(-900), -1_000);
-        let slow = Clocks { uncertain_ms: 1_000, ..of(900, &[0, 0]) };
+        let slow = Clocks {
+            uncertain_ms: 1_000,
+            ..of(900, &[0, 0])
+        };
         assert_eq!(slow.correction(0), 0);
     }
 }

@@ -97,7 +97,9 @@ pub struct Malformed(&'static str);
 impl Frame {
     /// Parses the header and checks the messages' lengths, without decoding them.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
-        let [form, high, low, ..] = bytes[..] else { return Err(Malformed("too short")) };
+        let [form, high, low, ..] = bytes[..] else {
+            return Err(Malformed("too short"));
+        };
         if form != FORM {
             return Err(Malformed("unknown form"));
         }
@@ -105,20 +107,35 @@ impl Frame {
         if end > FRAME_OVERHEAD_BYTES_MAX {
             return Err(Malformed("the header is too long"));
         }
-        let header = bytes.get(3..end).ok_or(Malformed("the header is truncated"))?;
+        let header = bytes
+            .get(3..end)
+            .ok_or(Malformed("the header is truncated"))?;
         let header: Header = rmp_serde::from_slice(header).map_err(|_| Malformed("header"))?;
-        let names = [Some(&header.cluster), Some(&header.from.name), header.to.as_ref().map(|to| &to.name)];
+        let names = [
+            Some(&header.cluster),
+            Some(&header.from.name),
+            header.to.as_ref().map(|to| &to.name),
+        ];
         if names.into_iter().flatten().any(|name| !is_name(name)) {
             return Err(Malformed("name"));
         }
         let mut addresses = header.others.iter().chain(&header.address);
-        if header.others.len() > OTHERS_MAX || addresses.any(|address| address.len() > ADDRESS_BYTES_MAX) {
+        if header.others.len() > OTHERS_MAX
+            || addresses.any(|address| address.len() > ADDRESS_BYTES_MAX)
+        {
             return Err(Malformed("address"));
         }
-        if header.sightings.as_ref().is_some_and(|sightings| !fit_in_header(sightings)) {
+        if header
+            .sightings
+            .as_ref()
+            .is_some_and(|sightings| !fit_in_header(sightings))
+        {
             return Err(Malformed("sightings"));
         }
-        Ok(Self { header, items: Items::new(bytes.slice(end..))? })
+        Ok(Self {
+            header,
+            items: Items::new(bytes.slice(end..))?,
+        })
     }
 
     /// Writes a frame; `items` as [`Items::append`] makes them.
@@ -153,7 +170,9 @@ impl Items {
                 .ok_or(Malformed("the length prefix of a message is truncated"))?;
             let length = usize::try_from(u32::from_be_bytes(*length))
                 .map_err(|_| Malformed("a message is too long"))?;
-            rest = behind.get(length..).ok_or(Malformed("a message is truncated"))?;
+            rest = behind
+                .get(length..)
+                .ok_or(Malformed("a message is truncated"))?;
         }
         Ok(Self(bytes))
     }
@@ -182,7 +201,9 @@ impl Iterator for Items {
 
     fn next(&mut self) -> Option<Bytes> {
         let (length, _) = self.0.split_first_chunk::<4>()?;
-        let end = usize::try_from(u32::from_be_bytes(*length)).ok()?.checked_add(4)?;
+        let end = usize::try_from(u32::from_be_bytes(*length))
+            .ok()?
+            .checked_add(4)?;
         let message = (end <= self.0.len()).then(|| self.0.slice(4..end))?;
         self.0 = self.0.slice(end..);
         Some(message)
@@ -200,8 +221,14 @@ mod tests {
         Header {
             version: PROTOCOL_VERSION,
             cluster: "muster".into(),
-            from: NodeKey { name: "a".into(), incarnation: 7 },
-            to: Some(NodeKey { name: "b".into(), incarnation: 8 }),
+            from: NodeKey {
+                name: "a".into(),
+                incarnation: 7,
+            },
+            to: Some(NodeKey {
+                name: "b".into(),
+                incarnation: 8,
+            }),
             epoch: 1,
             peer_epoch: 2,
             number: 3,
@@ -239,18 +266,33 @@ mod tests {
             from: NodeKey,
             colour: &'static str,
         }
-        let newer = Newer { version: 9, cluster: "c", from: header().from, colour: "red" };
+        let newer = Newer {
+            version: 9,
+            cluster: "c",
+            from: header().from,
+            colour: "red",
+        };
         let head = rmp_serde::to_vec_named(&newer).unwrap();
         let mut bytes = vec![FORM, 0, u8::try_from(head.len()).unwrap()];
         bytes.extend(head);
         let frame = Frame::decode(&bytes.into()).unwrap();
-        assert_eq!((frame.header.version, frame.header.number, frame.header.to), (9, 0, None));
+        assert_eq!(
+            (frame.header.version, frame.header.number, frame.header.to),
+            (9, 0, None)
+        );
     }
 
     #[test]
     fn names_are_checked() {
         for name in ["", "a b", "a\n", "ü", &"a".repeat(NAME_BYTES_MAX + 1)] {
-            let bytes = Frame::encode(&Header { cluster: name.into(), ..header() }, &[]).unwrap();
+            let bytes = Frame::encode(
+                &Header {
+                    cluster: name.into(),
+                    ..header()
+                },
+                &[],
+            )
+            .unwrap();
             assert!(Frame::decode(&bytes).is_err(), "{name:?}");
         }
     }

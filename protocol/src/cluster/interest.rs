@@ -57,7 +57,13 @@ impl Interests {
         }
         let mut send = self.count_join(topic);
         if self.defer(topic) {
-            self.mine.insert(topic.clone(), LocalInterest { subscribers: 1, ..LocalInterest::default() });
+            self.mine.insert(
+                topic.clone(),
+                LocalInterest {
+                    subscribers: 1,
+                    ..LocalInterest::default()
+                },
+            );
             return (send, true);
         }
         let (announcements, confirmed) = self.announce(topic);
@@ -67,8 +73,11 @@ impl Interests {
 
     /// Adds a new topic, and asks the peers to acknowledge it.
     fn announce(&mut self, topic: &SmolStr) -> (ToSend, bool) {
-        let mut mine =
-            LocalInterest { subscribers: 1, unconfirmed: HashSet::new(), stale_token: self.tokens };
+        let mut mine = LocalInterest {
+            subscribers: 1,
+            unconfirmed: HashSet::new(),
+            stale_token: self.tokens,
+        };
         let mut send = Vec::with_capacity(self.peers.len());
         for (key, peer) in &mut self.peers {
             self.tokens += 1;
@@ -92,35 +101,65 @@ impl Interests {
 
     /// Removes a local subscriber. Returns the announcements to send, and whether it was the last.
     pub fn release(&mut self, topic: &str) -> (ToSend, bool) {
-        let Some(mine) = self.mine.get_mut(topic) else { return (Vec::new(), false) };
+        let Some(mine) = self.mine.get_mut(topic) else {
+            return (Vec::new(), false);
+        };
         mine.subscribers -= 1;
         if mine.subscribers > 0 {
             return (Vec::new(), false);
         }
         self.mine.remove(topic);
-        let send = if self.defer(topic) { Vec::new() } else { self.announce_unconfirmed(&[topic.into()]) };
+        let send = if self.defer(topic) {
+            Vec::new()
+        } else {
+            self.announce_unconfirmed(&[topic.into()])
+        };
         (send, true)
     }
 
     /// Tells all peers which of these topics have subscribers, and asks for no acknowledgement.
     fn announce_unconfirmed(&self, topics: &[SmolStr]) -> ToSend {
-        let (wanted, unwanted) = topics.iter().cloned().partition(|topic| self.mine.contains_key(topic));
-        let interest = Interest { token: 0, whole: false, wanted, unwanted };
-        self.peers.keys().map(|key| (key.clone(), interest.clone())).collect()
+        let (wanted, unwanted) = topics
+            .iter()
+            .cloned()
+            .partition(|topic| self.mine.contains_key(topic));
+        let interest = Interest {
+            token: 0,
+            whole: false,
+            wanted,
+            unwanted,
+        };
+        self.peers
+            .keys()
+            .map(|key| (key.clone(), interest.clone()))
+            .collect()
     }
 
     /// Announces all subscriptions to a peer that is new or may have missed some.
     pub fn tell_all(&mut self, key: &NodeKey) -> Vec<Interest> {
         let peer = self.peers.entry(key.clone()).or_default();
         peer.knows_wildcard = false;
-        let unconfirmed: Vec<SmolStr> = std::mem::take(&mut peer.told).into_values().flatten().collect();
+        let unconfirmed: Vec<SmolStr> = std::mem::take(&mut peer.told)
+            .into_values()
+            .flatten()
+            .collect();
         let topics: Vec<SmolStr> = self.mine.keys().cloned().collect();
         let mut messages: Vec<Interest> = topics
             .chunks(TOPICS_PER_MESSAGE)
-            .map(|topics| Interest { token: 0, whole: false, wanted: topics.to_vec(), unwanted: Vec::new() })
+            .map(|topics| Interest {
+                token: 0,
+                whole: false,
+                wanted: topics.to_vec(),
+                unwanted: Vec::new(),
+            })
             .collect();
         if messages.is_empty() {
-            messages.push(Interest { token: 0, whole: true, wanted: Vec::new(), unwanted: Vec::new() });
+            messages.push(Interest {
+                token: 0,
+                whole: true,
+                wanted: Vec::new(),
+                unwanted: Vec::new(),
+            });
         }
         messages[0].whole = true;
         if !unconfirmed.is_empty() {
@@ -135,7 +174,9 @@ impl Interests {
 
     /// Removes a peer. Returns the topics that all remaining peers have acknowledged.
     pub fn down(&mut self, key: &NodeKey) -> Vec<SmolStr> {
-        let Some(peer) = self.peers.remove(key) else { return Vec::new() };
+        let Some(peer) = self.peers.remove(key) else {
+            return Vec::new();
+        };
         for topic in &peer.topics {
             self.unwant(topic, key);
         }
@@ -149,19 +190,32 @@ impl Interests {
             peer.suspect = suspects.contains(key);
             if peer.suspect {
                 peer.knows_wildcard = false;
-                let topics: Vec<_> = std::mem::take(&mut peer.told).into_values().flatten().collect();
+                let topics: Vec<_> = std::mem::take(&mut peer.told)
+                    .into_values()
+                    .flatten()
+                    .collect();
                 told.push((key.clone(), topics));
             }
         }
-        told.into_iter().flat_map(|(key, topics)| self.confirm(&key, topics.into_iter())).collect()
+        told.into_iter()
+            .flat_map(|(key, topics)| self.confirm(&key, topics.into_iter()))
+            .collect()
     }
 
     /// Records a peer's acknowledgement of `token`. Returns the topics now acknowledged by all.
     pub fn noted(&mut self, key: &NodeKey, token: u64, knows_wildcard: bool) -> Vec<SmolStr> {
-        let Some(peer) = self.peers.get_mut(key) else { return Vec::new() };
-        let Some(mut topics) = peer.told.remove(&token) else { return Vec::new() };
+        let Some(peer) = self.peers.get_mut(key) else {
+            return Vec::new();
+        };
+        let Some(mut topics) = peer.told.remove(&token) else {
+            return Vec::new();
+        };
         peer.knows_wildcard = knows_wildcard;
-        topics.retain(|topic| self.mine.get(topic).is_some_and(|mine| token > mine.stale_token));
+        topics.retain(|topic| {
+            self.mine
+                .get(topic)
+                .is_some_and(|mine| token > mine.stale_token)
+        });
         self.confirm(key, topics.into_iter())
     }
 
@@ -171,18 +225,28 @@ impl Interests {
         let gone: Vec<SmolStr> = if interest.whole {
             std::mem::take(&mut peer.topics).into_iter().collect()
         } else {
-            interest.unwanted.iter().filter(|topic| peer.topics.remove(*topic)).cloned().collect()
+            interest
+                .unwanted
+                .iter()
+                .filter(|topic| peer.topics.remove(*topic))
+                .cloned()
+                .collect()
         };
         for topic in &gone {
             self.unwant(topic, key);
         }
-        let Some(peer) = self.peers.get_mut(key) else { return false };
+        let Some(peer) = self.peers.get_mut(key) else {
+            return false;
+        };
         for topic in &interest.wanted {
             if peer.topics.len() >= TOPICS_PER_PEER_MAX {
                 return false;
             }
             if peer.topics.insert(topic.clone()) {
-                self.wanted_by.entry(topic.clone()).or_default().push(key.clone());
+                self.wanted_by
+                    .entry(topic.clone())
+                    .or_default()
+                    .push(key.clone());
             }
         }
         true
@@ -225,7 +289,10 @@ mod tests {
     use super::*;
 
     fn node(name: &str) -> NodeKey {
-        NodeKey { name: name.into(), incarnation: 1 }
+        NodeKey {
+            name: name.into(),
+            incarnation: 1,
+        }
     }
 
     #[test]
@@ -239,10 +306,17 @@ mod tests {
         }
         let (send, confirmed) = table.want(&"t".into());
         assert_eq!((send.len(), confirmed), (2, false));
-        assert!(!table.want(&"t".into()).1, "the second subscriber waits too");
+        assert!(
+            !table.want(&"t".into()).1,
+            "the second subscriber waits too"
+        );
         let token_of = |key: &NodeKey| send.iter().find(|(to, _)| to == key).unwrap().1.token;
         assert_eq!(table.noted(&a, token_of(&a), true), Vec::<SmolStr>::new());
-        assert_eq!(table.noted(&a, token_of(&b), true), Vec::<SmolStr>::new(), "another's token");
+        assert_eq!(
+            table.noted(&a, token_of(&b), true),
+            Vec::<SmolStr>::new(),
+            "another's token"
+        );
         assert_eq!(table.noted(&b, token_of(&b), true), ["t"]);
         assert!(table.want(&"t".into()).1);
         for _ in 0..2 {
@@ -273,7 +347,11 @@ mod tests {
         table.tell_all(&a);
         let (send, _) = table.want(&"t".into());
         let again = table.tell_all(&a);
-        assert_eq!(table.noted(&a, send[0].1.token, true), Vec::<SmolStr>::new(), "the old token is void");
+        assert_eq!(
+            table.noted(&a, send[0].1.token, true),
+            Vec::<SmolStr>::new(),
+            "the old token is void"
+        );
         assert_eq!(table.noted(&a, again[0].token, true), ["t"]);
     }
 

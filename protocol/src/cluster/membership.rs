@@ -52,7 +52,9 @@ pub enum Refusal {
     #[error("the address leads back to this node")]
     Oneself,
     /// Another process has this node's name.
-    #[error("another process is using this node's name, {name}. Set a unique `cluster.node` on every node")]
+    #[error(
+        "another process is using this node's name, {name}. Set a unique `cluster.node` on every node"
+    )]
     OurName { name: SmolStr },
     /// A later process of that name is known.
     #[error(
@@ -62,7 +64,9 @@ pub enum Refusal {
     )]
     Older { key: NodeKey, known: u64 },
     /// The peer limit is reached.
-    #[error("the cluster already has the maximum of {most} other nodes (`limits.cluster_peers_max`)")]
+    #[error(
+        "the cluster already has the maximum of {most} other nodes (`limits.cluster_peers_max`)"
+    )]
     Full { most: usize },
 }
 
@@ -146,15 +150,28 @@ impl Membership {
             return Err(Refusal::Oneself);
         }
         if key.name == self.me.name {
-            return Err(Refusal::OurName { name: key.name.clone() });
+            return Err(Refusal::OurName {
+                name: key.name.clone(),
+            });
         }
         let Some(known) = self.known.get(&key.name) else {
-            let is_full = self.known.len() >= self.peers_max && self.known.values().all(PeerRecord::is_up);
-            return if is_full { Err(Refusal::Full { most: self.peers_max }) } else { Ok(()) };
+            let is_full =
+                self.known.len() >= self.peers_max && self.known.values().all(PeerRecord::is_up);
+            return if is_full {
+                Err(Refusal::Full {
+                    most: self.peers_max,
+                })
+            } else {
+                Ok(())
+            };
         };
-        let is_past = !known.is_up() && now_ms >= known.heard_at_ms.saturating_add(OLDER_REFUSED_FOR_MS);
+        let is_past =
+            !known.is_up() && now_ms >= known.heard_at_ms.saturating_add(OLDER_REFUSED_FOR_MS);
         if key.incarnation < known.key.incarnation && !is_past {
-            return Err(Refusal::Older { key: key.clone(), known: known.key.incarnation });
+            return Err(Refusal::Older {
+                key: key.clone(),
+                known: known.key.incarnation,
+            });
         }
         Ok(())
     }
@@ -164,10 +181,19 @@ impl Membership {
     /// # Errors
     /// [`Self::admits`] rejects the sender.
     pub fn heard(&mut self, heard: &LivenessReport, now_ms: u64) -> Result<Vec<Change>, Refusal> {
-        let LivenessReport { key, draining, goodbye, sightings } = heard;
+        let LivenessReport {
+            key,
+            draining,
+            goodbye,
+            sightings,
+        } = heard;
         self.admits(key, now_ms)?;
         let mut changes = Vec::new();
-        let liveness = if *goodbye { Liveness::Left } else { Liveness::Up };
+        let liveness = if *goodbye {
+            Liveness::Left
+        } else {
+            Liveness::Up
+        };
         let known = PeerRecord {
             key: key.clone(),
             liveness,
@@ -201,8 +227,13 @@ impl Membership {
             before.is_none_or(|before| before.key != *key || stands(before) != stands(&known));
         self.known.insert(key.name.clone(), known);
         if let Some(sightings) = sightings {
-            let up = self.known.values().filter(|known| known.is_up()).map(|known| &known.key);
-            self.sights.note(key, sightings, up.chain([&self.me]), now_ms);
+            let up = self
+                .known
+                .values()
+                .filter(|known| known.is_up())
+                .map(|known| &known.key);
+            self.sights
+                .note(key, sightings, up.chain([&self.me]), now_ms);
         }
         if *goodbye {
             self.sights.forget(&key.name);
@@ -218,9 +249,17 @@ impl Membership {
     pub fn sightings(&self, now_ms: u64) -> Option<Vec<Sighting>> {
         let up = self.known.values().filter(|known| known.is_up());
         let sightings: Vec<Sighting> = up
-            .map(|PeerRecord { key, heard_at_ms, .. }| {
-                Sighting(key.name.clone(), key.incarnation, now_ms.saturating_sub(*heard_at_ms))
-            })
+            .map(
+                |PeerRecord {
+                     key, heard_at_ms, ..
+                 }| {
+                    Sighting(
+                        key.name.clone(),
+                        key.incarnation,
+                        now_ms.saturating_sub(*heard_at_ms),
+                    )
+                },
+            )
             .collect();
         fit_in_header(&sightings).then_some(sightings)
     }
@@ -230,11 +269,20 @@ impl Membership {
         let seen = |fits: fn(&PeerRecord) -> bool| -> Vec<LastContact<'_>> {
             let known = self.known.values().filter(|known| fits(known));
             known
-                .map(|PeerRecord { key, heard_at_ms, .. }| LastContact { key, heard_at_ms: *heard_at_ms })
+                .map(
+                    |PeerRecord {
+                         key, heard_at_ms, ..
+                     }| LastContact {
+                        key,
+                        heard_at_ms: *heard_at_ms,
+                    },
+                )
                 .collect()
         };
         let silent = seen(|known| known.liveness == Liveness::Silent);
-        let central = self.sights.central(&self.me, &seen(PeerRecord::is_up), &silent, now_ms);
+        let central = self
+            .sights
+            .central(&self.me, &seen(PeerRecord::is_up), &silent, now_ms);
         self.has_changed |= central != self.central;
         self.central = central;
     }
@@ -263,8 +311,11 @@ impl Membership {
             self.has_changed = true;
             return Some(Change::Down(known.key.clone()));
         }
-        let liveness =
-            if silent_ms >= self.timing.suspect_after_ms { Liveness::Suspect } else { Liveness::Up };
+        let liveness = if silent_ms >= self.timing.suspect_after_ms {
+            Liveness::Suspect
+        } else {
+            Liveness::Up
+        };
         self.has_changed |= known.liveness != liveness;
         known.liveness = liveness;
         None
@@ -281,7 +332,11 @@ impl Membership {
     /// next, since it may be reconnecting.
     pub fn absent(&mut self, key: &NodeKey, now_ms: u64) {
         let heartbeat_ms = self.timing.heartbeat_ms;
-        if let Some(known) = self.known.get_mut(&key.name).filter(|known| known.key == *key) {
+        if let Some(known) = self
+            .known
+            .get_mut(&key.name)
+            .filter(|known| known.key == *key)
+        {
             let since_ms = *known.absent_since_ms.get_or_insert(now_ms);
             known.is_refused |= now_ms >= since_ms + heartbeat_ms / 2;
         }
@@ -319,18 +374,31 @@ impl Membership {
             suspect: false,
             central: self.central.contains(&self.me.name),
         };
-        let up = self.known.values().filter(|known| known.is_up()).map(|known| Member {
-            key: known.key.clone(),
-            draining: known.draining,
-            suspect: known.liveness == Liveness::Suspect,
-            central: self.central.contains(&known.key.name),
-        });
+        let up = self
+            .known
+            .values()
+            .filter(|known| known.is_up())
+            .map(|known| Member {
+                key: known.key.clone(),
+                draining: known.draining,
+                suspect: known.liveness == Liveness::Suspect,
+                central: self.central.contains(&known.key.name),
+            });
         let mut nodes: Vec<Member> = up.chain([me]).collect();
         nodes.sort_by(|a, b| a.key.name.cmp(&b.key.name));
-        let is_heard = self.known.values().any(|known| known.liveness == Liveness::Up);
-        let is_awaited =
-            self.unanswered > 0 || self.known.values().any(|known| known.liveness != Liveness::Left);
-        Members { isolated: is_awaited && !is_heard, nodes }
+        let is_heard = self
+            .known
+            .values()
+            .any(|known| known.liveness == Liveness::Up);
+        let is_awaited = self.unanswered > 0
+            || self
+                .known
+                .values()
+                .any(|known| known.liveness != Liveness::Left);
+        Members {
+            isolated: is_awaited && !is_heard,
+            nodes,
+        }
     }
 
     /// All nodes that are known, by name.
@@ -343,7 +411,11 @@ impl Membership {
         if self.known.len() < self.peers_max {
             return;
         }
-        let gone = self.known.values().filter(|known| !known.is_up()).min_by_key(|known| known.heard_at_ms);
+        let gone = self
+            .known
+            .values()
+            .filter(|known| !known.is_up())
+            .min_by_key(|known| known.heard_at_ms);
         if let Some(name) = gone.map(|known| known.key.name.clone()) {
             self.known.remove(&name);
             self.sights.forget(&name);
@@ -355,10 +427,17 @@ impl Membership {
 mod tests {
     use super::*;
 
-    const TIMING: Timing = Timing { heartbeat_ms: 1_000, suspect_after_ms: 3_000, down_after_ms: 5_000 };
+    const TIMING: Timing = Timing {
+        heartbeat_ms: 1_000,
+        suspect_after_ms: 3_000,
+        down_after_ms: 5_000,
+    };
 
     fn key(name: &str, incarnation: u64) -> NodeKey {
-        NodeKey { name: name.into(), incarnation }
+        NodeKey {
+            name: name.into(),
+            incarnation,
+        }
     }
 
     fn membership() -> Membership {
@@ -366,7 +445,12 @@ mod tests {
     }
 
     fn from(name: &str, incarnation: u64) -> LivenessReport {
-        LivenessReport { key: key(name, incarnation), draining: false, goodbye: false, sightings: None }
+        LivenessReport {
+            key: key(name, incarnation),
+            draining: false,
+            goodbye: false,
+            sightings: None,
+        }
     }
 
     fn up(name: &str, incarnation: u64) -> Change {
@@ -403,7 +487,10 @@ mod tests {
         let mut look = |members: &mut Membership, what: &str| {
             let now = members.members();
             let changed = members.take_changed();
-            assert!(changed || now == known, "{what} changed something unnoticed");
+            assert!(
+                changed || now == known,
+                "{what} changed something unnoticed"
+            );
             noticed += u32::from(changed);
             known = now;
         };
@@ -411,15 +498,35 @@ mod tests {
             members.heard(&from("b", 1), at_ms).unwrap();
             look(&mut members, "a word");
         }
-        members.heard(&LivenessReport { draining: true, ..from("b", 1) }, 100).unwrap();
+        members
+            .heard(
+                &LivenessReport {
+                    draining: true,
+                    ..from("b", 1)
+                },
+                100,
+            )
+            .unwrap();
         look(&mut members, "draining");
-        for (at_ms, what) in [(200, "a moment"), (3_200, "silence"), (6_200, "long silence")] {
+        for (at_ms, what) in [
+            (200, "a moment"),
+            (3_200, "silence"),
+            (6_200, "long silence"),
+        ] {
             members.tick("b", at_ms);
             look(&mut members, what);
         }
         members.heard(&from("b", 2), 7_000).unwrap();
         look(&mut members, "another process");
-        members.heard(&LivenessReport { goodbye: true, ..from("b", 2) }, 7_001).unwrap();
+        members
+            .heard(
+                &LivenessReport {
+                    goodbye: true,
+                    ..from("b", 2)
+                },
+                7_001,
+            )
+            .unwrap();
         look(&mut members, "a goodbye");
         members.set_unanswered(1);
         look(&mut members, "an address where nobody answers");
@@ -432,24 +539,46 @@ mod tests {
     fn a_later_process_replaces_at_once_and_an_older_one_is_refused() {
         let mut members = membership();
         members.heard(&from("b", 5), 0).unwrap();
-        assert_eq!(members.heard(&from("b", 6), 1), Ok(vec![down("b", 5), up("b", 6)]));
+        assert_eq!(
+            members.heard(&from("b", 6), 1),
+            Ok(vec![down("b", 5), up("b", 6)])
+        );
         let refused = members.heard(&from("b", 5), 2);
-        assert_eq!(refused, Err(Refusal::Older { key: key("b", 5), known: 6 }));
+        assert_eq!(
+            refused,
+            Err(Refusal::Older {
+                key: key("b", 5),
+                known: 6
+            })
+        );
         members.tick("b", 5_001);
         assert!(members.heard(&from("b", 5), 5_002).is_err());
-        assert_eq!(members.heard(&from("b", 5), 1 + OLDER_REFUSED_FOR_MS), Ok(vec![up("b", 5)]));
+        assert_eq!(
+            members.heard(&from("b", 5), 1 + OLDER_REFUSED_FOR_MS),
+            Ok(vec![up("b", 5)])
+        );
     }
 
     #[test]
     fn a_goodbye_is_the_last_word_and_leaves_nobody_cut_off() {
         let mut members = membership();
         members.heard(&from("b", 1), 0).unwrap();
-        let draining = LivenessReport { draining: true, ..from("b", 1) };
+        let draining = LivenessReport {
+            draining: true,
+            ..from("b", 1)
+        };
         assert_eq!(members.heard(&draining, 1), Ok(vec![]));
         assert!(members.members().nodes[1].draining);
-        let goodbye = LivenessReport { goodbye: true, ..from("b", 1) };
+        let goodbye = LivenessReport {
+            goodbye: true,
+            ..from("b", 1)
+        };
         assert_eq!(members.heard(&goodbye, 2), Ok(vec![down("b", 1)]));
-        assert_eq!(members.heard(&from("b", 1), 3), Ok(vec![]), "late words do not bring it back");
+        assert_eq!(
+            members.heard(&from("b", 1), 3),
+            Ok(vec![]),
+            "late words do not bring it back"
+        );
         assert_eq!(members.members().nodes.len(), 1);
         assert!(!members.members().isolated);
         assert_eq!(members.heard(&from("b", 2), 4), Ok(vec![up("b", 2)]));
@@ -469,11 +598,17 @@ mod tests {
     fn names_are_ones_own_and_room_is_bounded() {
         let mut members = membership();
         assert_eq!(members.admits(&key("a", 10), 0), Err(Refusal::Oneself));
-        assert!(matches!(members.heard(&from("a", 11), 0), Err(Refusal::OurName { .. })));
+        assert!(matches!(
+            members.heard(&from("a", 11), 0),
+            Err(Refusal::OurName { .. })
+        ));
         for name in ["b", "c", "d"] {
             members.heard(&from(name, 1), 0).unwrap();
         }
-        assert_eq!(members.heard(&from("e", 1), 1), Err(Refusal::Full { most: 3 }));
+        assert_eq!(
+            members.heard(&from("e", 1), 1),
+            Err(Refusal::Full { most: 3 })
+        );
         members.tick("c", 5_000);
         assert_eq!(members.heard(&from("e", 1), 5_001), Ok(vec![up("e", 1)]));
         assert_eq!(members.known().count(), 3);
@@ -484,7 +619,10 @@ mod tests {
         let mut members = membership();
         let says = |name: &str, heard: &[(&str, u64, u64)]| LivenessReport {
             sightings: Some(
-                heard.iter().map(|(name, life, ms)| Sighting((*name).into(), *life, *ms)).collect(),
+                heard
+                    .iter()
+                    .map(|(name, life, ms)| Sighting((*name).into(), *life, *ms))
+                    .collect(),
             ),
             ..from(name, 1)
         };
@@ -502,7 +640,9 @@ mod tests {
         assert_eq!(central(&members), ["a", "b", "c"]);
         // From now on c is not heard here, but by b.
         for at_ms in (1_000..=6_000).step_by(1_000) {
-            members.heard(&says("b", &[("a", 10, 0), ("c", 1, 200)]), at_ms).unwrap();
+            members
+                .heard(&says("b", &[("a", 10, 0), ("c", 1, 200)]), at_ms)
+                .unwrap();
             members.tick("c", at_ms);
         }
         assert_eq!(members.members().nodes.len(), 2);
@@ -517,9 +657,24 @@ mod tests {
 
     #[test]
     fn a_node_where_nobody_listens_any_more_is_gone_soon_unless_it_is_heard() {
-        let mut members = Membership::new(NodeKey { name: "a".into(), incarnation: 1 }, TIMING, 8);
-        let key = NodeKey { name: "b".into(), incarnation: 1 };
-        let heard = LivenessReport { key: key.clone(), draining: false, goodbye: false, sightings: None };
+        let mut members = Membership::new(
+            NodeKey {
+                name: "a".into(),
+                incarnation: 1,
+            },
+            TIMING,
+            8,
+        );
+        let key = NodeKey {
+            name: "b".into(),
+            incarnation: 1,
+        };
+        let heard = LivenessReport {
+            key: key.clone(),
+            draining: false,
+            goodbye: false,
+            sightings: None,
+        };
         members.heard(&heard, 0).unwrap();
         members.refused("b");
         assert_eq!(members.tick("b", 1_499), None);
@@ -527,7 +682,10 @@ mod tests {
         members.heard(&heard, 1_499).unwrap();
         assert_eq!(members.tick("b", 4_000), None);
         // The absence of another process of the same name says nothing about this process.
-        let other = NodeKey { incarnation: 2, ..key.clone() };
+        let other = NodeKey {
+            incarnation: 2,
+            ..key.clone()
+        };
         members.absent(&other, 3_000);
         members.absent(&other, 4_000);
         assert_eq!(members.tick("b", 4_000), None);
@@ -540,10 +698,17 @@ mod tests {
 
     #[test]
     fn between_rare_heartbeats_a_node_is_not_gone_because_nobody_listens() {
-        let timing = Timing { heartbeat_ms: 5_000, suspect_after_ms: 12_000, down_after_ms: 20_000 };
+        let timing = Timing {
+            heartbeat_ms: 5_000,
+            suspect_after_ms: 12_000,
+            down_after_ms: 20_000,
+        };
         let mut members = Membership::new(key("a", 1), timing, 8);
         for beat in 0..3 {
-            assert_eq!(members.heard(&from("b", 1), beat * 5_000).unwrap().len(), usize::from(beat == 0));
+            assert_eq!(
+                members.heard(&from("b", 1), beat * 5_000).unwrap().len(),
+                usize::from(beat == 0)
+            );
             // The node is heard over another transport than the one that is refused.
             members.refused("b");
             assert_eq!(members.tick("b", beat * 5_000 + 4_999), None);

@@ -132,7 +132,10 @@ pub enum Notice {
     /// A block between two agents was added or removed.
     BlocksChanged { agents: [AgentId; 2] },
     /// A task's provider went offline at `since`, or is back (`None`).
-    TaskStalled { task: TaskId, since: Option<Timestamp> },
+    TaskStalled {
+        task: TaskId,
+        since: Option<Timestamp>,
+    },
     /// A user has claimed a client agent.
     Claimed { agent: AgentId, owner: UserId },
 }
@@ -158,8 +161,15 @@ mod tests {
     #[test]
     fn messages_round_trip_and_carry_payloads_untouched() {
         let payload = Json::from_trusted_bytes(r#"{"n":1e999,"s":"ü"}"#.as_bytes().to_vec().into());
-        let message = Message::Publish { topic: "agent:1".into(), event: "new_message".into(), payload };
-        assert_eq!(Message::decode(&message.encode().unwrap()).unwrap(), message);
+        let message = Message::Publish {
+            topic: "agent:1".into(),
+            event: "new_message".into(),
+            payload,
+        };
+        assert_eq!(
+            Message::decode(&message.encode().unwrap()).unwrap(),
+            message
+        );
         let notice = Message::Notice(Notice::BlocksChanged {
             agents: [AgentId::from_bytes([1; 16]), AgentId::from_bytes([2; 16])],
         });
@@ -173,23 +183,40 @@ mod tests {
             InterestNoted { token: u64, more: &'static str },
             Unheard { of: u8 },
         }
-        let known = rmp_serde::to_vec_named(&Newer::InterestNoted { token: 7, more: "x" }).unwrap();
+        let known = rmp_serde::to_vec_named(&Newer::InterestNoted {
+            token: 7,
+            more: "x",
+        })
+        .unwrap();
         assert_eq!(
             Message::decode(&known).unwrap(),
-            Message::InterestNoted { token: 7, knows_wildcard: false }
+            Message::InterestNoted {
+                token: 7,
+                knows_wildcard: false
+            }
         );
-        assert!(Message::decode(&rmp_serde::to_vec_named(&Newer::Unheard { of: 1 }).unwrap()).is_err());
+        assert!(
+            Message::decode(&rmp_serde::to_vec_named(&Newer::Unheard { of: 1 }).unwrap()).is_err()
+        );
     }
 
     #[test]
     fn a_payload_that_is_no_json_is_refused() {
         #[derive(Serialize)]
         enum Broken {
-            Publish { topic: &'static str, event: &'static str, payload: &'static [u8] },
+            Publish {
+                topic: &'static str,
+                event: &'static str,
+                payload: &'static [u8],
+            },
         }
         for payload in [&b"{"[..], b"", b"1 2", b"\xff"] {
-            let bytes =
-                rmp_serde::to_vec_named(&Broken::Publish { topic: "t", event: "e", payload }).unwrap();
+            let bytes = rmp_serde::to_vec_named(&Broken::Publish {
+                topic: "t",
+                event: "e",
+                payload,
+            })
+            .unwrap();
             assert!(Message::decode(&bytes).is_err(), "{payload:?}");
         }
     }

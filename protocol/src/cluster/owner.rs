@@ -41,7 +41,10 @@ fn owner<'a>(what: &[u8], nodes: &'a [Member]) -> Option<&'a NodeKey> {
 fn candidates(nodes: &[Member]) -> impl Iterator<Item = &NodeKey> {
     let rank = |member: &Member| (!member.draining, member.central);
     let first = nodes.iter().map(rank).max();
-    nodes.iter().filter(move |member| Some(rank(member)) == first).map(|member| &member.key)
+    nodes
+        .iter()
+        .filter(move |member| Some(rank(member)) == first)
+        .map(|member| &member.key)
 }
 
 /// Must never change, because nodes of two versions run side by side. Uses the node's name, not its incarnation, so a
@@ -56,7 +59,15 @@ mod tests {
     use crate::base::time::Timestamp;
 
     fn member(name: &str, draining: bool) -> Member {
-        Member { key: NodeKey { name: name.into(), incarnation: 1 }, draining, suspect: false, central: true }
+        Member {
+            key: NodeKey {
+                name: name.into(),
+                incarnation: 1,
+            },
+            draining,
+            suspect: false,
+            central: true,
+        }
     }
 
     fn task(n: u32) -> TaskId {
@@ -67,16 +78,25 @@ mod tests {
 
     #[test]
     fn streams_are_spread_evenly_and_only_those_of_a_node_that_goes_move() {
-        let nodes: Vec<_> = (0..5).map(|n| member(&format!("muster-{n}"), false)).collect();
+        let nodes: Vec<_> = (0..5)
+            .map(|n| member(&format!("muster-{n}"), false))
+            .collect();
         let mut counts = std::collections::HashMap::<_, u32>::new();
         for n in 0..10_000 {
             let owner = owner_of(task(n), &nodes).unwrap();
             *counts.entry(owner.name.clone()).or_default() += 1;
-            let without: Vec<_> = nodes.iter().filter(|node| node.key.name != "muster-3").cloned().collect();
+            let without: Vec<_> = nodes
+                .iter()
+                .filter(|node| node.key.name != "muster-3")
+                .cloned()
+                .collect();
             let next = owner_of(task(n), &without).unwrap();
             assert!(owner.name == "muster-3" || owner == next);
         }
-        assert!(counts.values().all(|count| (1_700..2_300).contains(count)), "{counts:?}");
+        assert!(
+            counts.values().all(|count| (1_700..2_300).contains(count)),
+            "{counts:?}"
+        );
     }
 
     #[test]

@@ -60,7 +60,9 @@ pub enum Answer {
 // Tokens and messages stay out of logs.
 impl std::fmt::Debug for ForwardedRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ForwardedRequest").field("mount", &self.mount).finish_non_exhaustive()
+        f.debug_struct("ForwardedRequest")
+            .field("mount", &self.mount)
+            .finish_non_exhaustive()
     }
 }
 
@@ -91,14 +93,20 @@ mod tests {
         };
         for what in [
             asked(Request::Poll),
-            asked(Request::Post { lines: true, body: vec![0, 255, b'\n'] }),
+            asked(Request::Post {
+                lines: true,
+                body: vec![0, 255, b'\n'],
+            }),
             PollPeerMessage::GivenUp,
             PollPeerMessage::Answer(Answer::Body(b"{}".to_vec())),
             PollPeerMessage::Answer(Answer::Outcome(408)),
             PollPeerMessage::Answer(Answer::Gone),
         ] {
             let message = Message::Poll(ForwardedPoll { number: 9, what });
-            assert_eq!(Message::decode(&message.encode().unwrap()).unwrap(), message);
+            assert_eq!(
+                Message::decode(&message.encode().unwrap()).unwrap(),
+                message
+            );
             assert!(!format!("{message:?}").contains("secret"));
         }
     }

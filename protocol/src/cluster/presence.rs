@@ -132,7 +132,9 @@ impl Message {
         const HEAD_BYTES: usize = 64;
         HEAD_BYTES
             + match self {
-                Self::Changes { run, .. } | Self::Piece { run, .. } | Self::Channels(run) => run.len(),
+                Self::Changes { run, .. } | Self::Piece { run, .. } | Self::Channels(run) => {
+                    run.len()
+                }
                 Self::Tell(tell) => tell.bytes(),
                 Self::Digest { .. } | Self::Wanted { .. } | Self::WholeWanted { .. } => 0,
             }
@@ -282,9 +284,13 @@ impl Replicas {
 
     /// How many entries a topic has on all nodes, given those that this node holds.
     pub fn count(&self, topic: &SmolStr, held: impl Iterator<Item = TrackId>) -> usize {
-        let reported = |peer: &Replica| Some((track_id(peer.origin(), 0), channels::count_at(peer, topic)?));
-        let by_origin: BTreeMap<TrackId, usize> = self.peers.values().filter_map(reported).collect();
-        let others = held.filter(|id| !by_origin.contains_key(&(id - track_number(*id)))).count();
+        let reported =
+            |peer: &Replica| Some((track_id(peer.origin(), 0), channels::count_at(peer, topic)?));
+        let by_origin: BTreeMap<TrackId, usize> =
+            self.peers.values().filter_map(reported).collect();
+        let others = held
+            .filter(|id| !by_origin.contains_key(&(id - track_number(*id))))
+            .count();
         by_origin.into_values().fold(others, usize::saturating_add)
     }
 
@@ -292,14 +298,22 @@ impl Replicas {
     pub fn tell(&mut self, topic: &SmolStr, key: &SmolStr, event: &str, payload: &Json) {
         if !self.peers.is_empty() {
             let (topic, key, payload) = (topic.clone(), key.clone(), payload.clone());
-            self.tells.push(Tell { after: self.own.version(), topic, key, event: event.into(), payload });
+            self.tells.push(Tell {
+                after: self.own.version(),
+                topic,
+                key,
+                event: event.into(),
+                payload,
+            });
         }
     }
 
     /// Whether there is something to [`Self::push`].
     #[must_use]
     pub fn has_news(&self) -> bool {
-        !self.tells.is_empty() || self.channels.has_news() || (self.own.has_news() && !self.peers.is_empty())
+        !self.tells.is_empty()
+            || self.channels.has_news()
+            || (self.own.has_news() && !self.peers.is_empty())
     }
 
     /// The least time between two pushes. Each is a message to every peer, so a larger cluster gathers more changes.
@@ -317,7 +331,11 @@ impl Replicas {
         let mut messages = self.own.news(&self.bounds, !self.peers.is_empty());
         messages.extend(self.tells.drain(..).map(Message::Tell));
         for peer in self.peers.values() {
-            out.messages.extend(messages.iter().map(|message| (peer.node().clone(), message.clone())));
+            out.messages.extend(
+                messages
+                    .iter()
+                    .map(|message| (peer.node().clone(), message.clone())),
+            );
         }
         self.channels.push(out);
     }
@@ -348,8 +366,11 @@ impl Replicas {
                     self.own.news(&self.bounds, false);
                 }
                 let taken = |origin: &u16| self.peers.values().any(|peer| peer.origin() == *origin);
-                let Some(origin) = (1..=u16::MAX).find(|origin| !taken(origin)) else { return };
-                self.peers.insert(node.name.clone(), Replica::new(node.clone(), origin));
+                let Some(origin) = (1..=u16::MAX).find(|origin| !taken(origin)) else {
+                    return;
+                };
+                self.peers
+                    .insert(node.name.clone(), Replica::new(node.clone(), origin));
                 self.channels.up(node, origin);
             }
         }
@@ -358,10 +379,16 @@ impl Replicas {
 
     /// Removes a peer and its entries.
     pub fn down(&mut self, node: &NodeKey, out: &mut Outcome) {
-        if self.peers.get(&node.name).is_some_and(|peer| peer.node() == node)
+        if self
+            .peers
+            .get(&node.name)
+            .is_some_and(|peer| peer.node() == node)
             && let Some(peer) = self.peers.remove(&node.name)
         {
-            out.changes.extend(peer.into_removals().filter(|change| change.id.topic != SUMMARIES));
+            out.changes.extend(
+                peer.into_removals()
+                    .filter(|change| change.id.topic != SUMMARIES),
+            );
             self.channels.down(node, out);
         }
     }
@@ -369,7 +396,11 @@ impl Replicas {
     /// Resynchronises after possible message loss. Both sends this node's digest and asks for the peer's, because
     /// either may arrive before the other side is ready.
     pub fn reset(&mut self, node: &NodeKey, out: &mut Outcome) {
-        if let Some(peer) = self.peers.get_mut(&node.name).filter(|peer| peer.node() == node) {
+        if let Some(peer) = self
+            .peers
+            .get_mut(&node.name)
+            .filter(|peer| peer.node() == node)
+        {
             out.messages.push((node.clone(), self.own.digest()));
             peer.ask(out);
             self.channels.reset(node, out);
@@ -378,19 +409,34 @@ impl Replicas {
 
     /// Handles a peer's message. Ignored unless the peer is up.
     pub fn receive(&mut self, from: &NodeKey, message: Message, out: &mut Outcome) {
-        let Some(peer) = self.peers.get_mut(&from.name).filter(|peer| peer.node() == from) else { return };
+        let Some(peer) = self
+            .peers
+            .get_mut(&from.name)
+            .filter(|peer| peer.node() == from)
+        else {
+            return;
+        };
         if let Message::Channels(run) = message {
             return match wire::unwrap(&run) {
                 Ok(message) => self.channels.receive(from, message, peer.state(), out),
                 Err(wire::Malformed) => out.counts.malformed += 1,
             };
         }
-        if matches!(message, Message::Digest { knows_channels: false, .. }) {
+        if matches!(
+            message,
+            Message::Digest {
+                knows_channels: false,
+                ..
+            }
+        ) {
             self.channels.note_older(from, &mut self.own);
         }
         let earlier = out.changes.len();
         handle(message, &mut self.own, peer, &self.bounds, out);
-        for summary in out.changes.extract_if(earlier.., |change| change.id.topic == SUMMARIES) {
+        for summary in out
+            .changes
+            .extract_if(earlier.., |change| change.id.topic == SUMMARIES)
+        {
             self.channels.note_summary(from, summary);
         }
     }
@@ -404,13 +450,20 @@ impl Replicas {
     /// The replica of a peer's entries.
     #[must_use]
     pub fn of(&self, node: &NodeKey) -> Option<&State> {
-        self.peers.get(&node.name).filter(|peer| peer.node() == node).map(Replica::state)
+        self.peers
+            .get(&node.name)
+            .filter(|peer| peer.node() == node)
+            .map(Replica::state)
     }
 
     /// Entries of all peers together.
     #[must_use]
     pub fn remote_entries(&self) -> usize {
-        self.peers.values().map(|peer| peer.state().len()).sum::<usize>() + self.channels.remote_entries()
+        self.peers
+            .values()
+            .map(|peer| peer.state().len())
+            .sum::<usize>()
+            + self.channels.remote_entries()
     }
 }
 
@@ -421,7 +474,11 @@ fn handle(message: Message, own: &mut Own, peer: &mut Replica, bounds: &Bounds, 
         Message::WholeWanted { version, at } => own.whole(version, at, bounds),
         other => return peer.receive(other, bounds, out),
     };
-    out.messages.extend(answer.into_iter().map(|message| (peer.node().clone(), message)));
+    out.messages.extend(
+        answer
+            .into_iter()
+            .map(|message| (peer.node().clone(), message)),
+    );
 }
 
 #[cfg(test)]

@@ -26,7 +26,10 @@ const ACK_AFTER_FRAMES: u64 = FRAMES_IN_FLIGHT_MAX as u64 / 2;
 /// Like [`ACK_AFTER_FRAMES`] for bytes, as a divisor of the window.
 const ACK_AFTER_WINDOW_PART: usize = 4;
 /// The retransmission timeout on a lossy transport.
-const RETRY: Backoff = Backoff { first_ms: 500, max_ms: 4_000 };
+const RETRY: Backoff = Backoff {
+    first_ms: 500,
+    max_ms: 4_000,
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
@@ -63,8 +66,20 @@ impl Outgoing {
     /// Writes the frame's epochs, number and acknowledgement into a header.
     #[must_use]
     pub fn header(&self, header: Header) -> Header {
-        let Self { epoch, peer_epoch, number, ack, .. } = *self;
-        Header { epoch, peer_epoch, number, ack, ..header }
+        let Self {
+            epoch,
+            peer_epoch,
+            number,
+            ack,
+            ..
+        } = *self;
+        Header {
+            epoch,
+            peer_epoch,
+            number,
+            ack,
+            ..header
+        }
     }
 }
 
@@ -232,7 +247,13 @@ impl Session {
 
     /// Handles a frame from the peer's process addressed to this one.
     pub fn receive(&mut self, frame: Frame) -> Received {
-        let Header { epoch, peer_epoch, number, ack, .. } = frame.header;
+        let Header {
+            epoch,
+            peer_epoch,
+            number,
+            ack,
+            ..
+        } = frame.header;
         let mut received = Received::default();
         match self.peer_epoch {
             Some(known) if epoch < known => {
@@ -292,8 +313,12 @@ impl Session {
 
     /// Drops all queued and in-flight messages and returns their number.
     pub fn drop_all(&mut self) -> u64 {
-        let waiting =
-            self.queue.len() as u64 + self.in_flight.iter().map(|frame| frame.messages).sum::<u64>();
+        let waiting = self.queue.len() as u64
+            + self
+                .in_flight
+                .iter()
+                .map(|frame| frame.messages)
+                .sum::<u64>();
         self.counts.messages_dropped += waiting;
         self.queue = VecDeque::new();
         self.in_flight.clear();
@@ -313,7 +338,13 @@ impl Session {
         self.acknowledged = self.received;
         self.unacknowledged_bytes = 0;
         self.owes_answer = false;
-        Outgoing { epoch: self.epoch, peer_epoch, number, ack: self.received, items }
+        Outgoing {
+            epoch: self.epoch,
+            peer_epoch,
+            number,
+            ack: self.received,
+            items,
+        }
     }
 
     /// Batches queued messages into a frame, if the window has room.
@@ -321,12 +352,20 @@ impl Session {
         let first = self.queue.front()?;
         let open = self.in_flight.len() < FRAMES_IN_FLIGHT_MAX
             && (self.in_flight.is_empty()
-                || self.in_flight_bytes + first.len() + ITEM_OVERHEAD_BYTES <= self.bounds.window_bytes_max);
+                || self.in_flight_bytes + first.len() + ITEM_OVERHEAD_BYTES
+                    <= self.bounds.window_bytes_max);
         if !open {
             return None;
         }
-        let room = FRAME_BYTES_TARGET.min(self.bounds.window_bytes_max.saturating_sub(self.in_flight_bytes));
-        let bytes = self.queue_bytes.min(room).max(first.len() + ITEM_OVERHEAD_BYTES);
+        let room = FRAME_BYTES_TARGET.min(
+            self.bounds
+                .window_bytes_max
+                .saturating_sub(self.in_flight_bytes),
+        );
+        let bytes = self
+            .queue_bytes
+            .min(room)
+            .max(first.len() + ITEM_OVERHEAD_BYTES);
         let (mut items, mut messages) = (BytesMut::with_capacity(bytes), 0);
         while let Some(message) = self.queue.front() {
             let bytes = message.len() + ITEM_OVERHEAD_BYTES;
@@ -343,7 +382,12 @@ impl Session {
             self.queue.shrink_to(64);
         }
         self.in_flight_bytes += items.len();
-        let frame = InFlight { number: self.next_number, items: items.freeze(), messages, was_sent: false };
+        let frame = InFlight {
+            number: self.next_number,
+            items: items.freeze(),
+            messages,
+            was_sent: false,
+        };
         self.next_number += 1;
         self.in_flight.push_back(frame);
         Some(())

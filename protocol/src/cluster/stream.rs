@@ -124,13 +124,21 @@ pub struct WireChunk {
 
 impl From<Chunk> for WireChunk {
     fn from(chunk: Chunk) -> Self {
-        Self { seq: chunk.seq, body: chunk.body, key: chunk.idempotency_key }
+        Self {
+            seq: chunk.seq,
+            body: chunk.body,
+            key: chunk.idempotency_key,
+        }
     }
 }
 
 impl From<WireChunk> for Chunk {
     fn from(chunk: WireChunk) -> Self {
-        Self { seq: chunk.seq, body: chunk.body, idempotency_key: chunk.key }
+        Self {
+            seq: chunk.seq,
+            body: chunk.body,
+            idempotency_key: chunk.key,
+        }
     }
 }
 
@@ -165,20 +173,46 @@ impl WireNewChunk {
     #[must_use]
     pub fn new(chunk: NewChunk, key: impl FnOnce() -> SmolStr) -> Self {
         let NewChunk {
-            content: Piece { text: content, halves },
+            content: Piece {
+                text: content,
+                halves,
+            },
             kind,
             metadata,
             idempotency_key,
             claim,
             part,
         } = chunk;
-        Self { content, halves, kind, metadata, key: idempotency_key.unwrap_or_else(key), claim, part }
+        Self {
+            content,
+            halves,
+            kind,
+            metadata,
+            key: idempotency_key.unwrap_or_else(key),
+            claim,
+            part,
+        }
     }
 
     #[must_use]
     pub fn into_chunk(self) -> NewChunk {
-        let Self { content: text, halves, kind, metadata, key, claim, part } = self;
-        NewChunk { content: Piece { text, halves }, kind, metadata, idempotency_key: Some(key), claim, part }
+        let Self {
+            content: text,
+            halves,
+            kind,
+            metadata,
+            key,
+            claim,
+            part,
+        } = self;
+        NewChunk {
+            content: Piece { text, halves },
+            kind,
+            metadata,
+            idempotency_key: Some(key),
+            claim,
+            part,
+        }
     }
 }
 
@@ -219,13 +253,19 @@ impl From<&Refusal> for WireRefusal {
 impl From<WireRefusal> for Refusal {
     /// A reason unknown to this version becomes a retryable internal error.
     fn from(wire: WireRefusal) -> Self {
-        let known = ErrorCode::ALL.iter().find(|code| code.reason() == wire.reason);
+        let known = ErrorCode::ALL
+            .iter()
+            .find(|code| code.reason() == wire.reason);
         Self {
             code: known.copied().unwrap_or(ErrorCode::Internal),
             field: wire.field.map(Into::into),
             message: wire.message,
             retry_after_ms: wire.retry_after_ms,
-            status: wire.status.as_deref().and_then(TaskStatus::parse).map(TaskStatus::as_str),
+            status: wire
+                .status
+                .as_deref()
+                .and_then(TaskStatus::parse)
+                .map(TaskStatus::as_str),
             details: wire
                 .details
                 .into_iter()
@@ -239,7 +279,12 @@ impl Request {
     /// The [`Request::Finish`] for an ending.
     #[must_use]
     pub fn finish(ending: &Ending, by: Option<AgentId>, provider: Option<AgentId>) -> Self {
-        Self::Finish { status: ending.status, document: ending.document.clone(), by, provider }
+        Self::Finish {
+            status: ending.status,
+            document: ending.document.clone(),
+            by,
+            provider,
+        }
     }
 }
 
@@ -252,13 +297,21 @@ mod tests {
     fn messages_round_trip() {
         let chunk = Chunk {
             seq: 3,
-            body: Json::from_trusted_bytes(r#"{"seq":3,"content":"hällo"}"#.as_bytes().to_vec().into()),
+            body: Json::from_trusted_bytes(
+                r#"{"seq":3,"content":"hällo"}"#.as_bytes().to_vec().into(),
+            ),
             idempotency_key: Some("k".into()),
         };
         let task = TaskId::from_bytes([7; 16]);
         for what in [
-            StreamPeerMessage::Follow { after: 5, epoch: 3, chunks: true },
-            StreamPeerMessage::Chunks { chunks: vec![chunk.into()] },
+            StreamPeerMessage::Follow {
+                after: 5,
+                epoch: 3,
+                chunks: true,
+            },
+            StreamPeerMessage::Chunks {
+                chunks: vec![chunk.into()],
+            },
             StreamPeerMessage::Answers(vec![(1, Answer::Seq(4)), (2, Answer::Done)]),
             StreamPeerMessage::Release,
             StreamPeerMessage::Request {
@@ -267,8 +320,15 @@ mod tests {
                 request: Request::finish(&Ending::cancelled(Some("why")), None, None),
             },
         ] {
-            let message = Message::Stream(StreamMessage { task, follow: 1, what });
-            assert_eq!(Message::decode(&message.encode().unwrap()).unwrap(), message);
+            let message = Message::Stream(StreamMessage {
+                task,
+                follow: 1,
+                what,
+            });
+            assert_eq!(
+                Message::decode(&message.encode().unwrap()).unwrap(),
+                message
+            );
         }
     }
 

@@ -76,12 +76,25 @@ impl<K> Default for ReportedCounts<K> {
 impl<K: Copy + Eq + Hash> ReportedCounts<K> {
     /// The counts that changed since the last report, with 0 for those now below the threshold. Returns all counts if
     /// `whole`.
-    pub fn changes(&mut self, numbers: impl Iterator<Item = (K, u32)>, whole: bool) -> Vec<(K, u32)> {
+    pub fn changes(
+        &mut self,
+        numbers: impl Iterator<Item = (K, u32)>,
+        whole: bool,
+    ) -> Vec<(K, u32)> {
         let now: HashMap<K, u32> = numbers.take(KEYS_PER_NODE_MAX).collect();
         let before = std::mem::replace(&mut self.0, now);
-        let gone = before.keys().filter(|key| !whole && !self.0.contains_key(key)).map(|key| (*key, 0));
-        let changed = self.0.iter().filter(|(key, number)| whole || before.get(key) != Some(number));
-        changed.map(|(key, number)| (*key, *number)).chain(gone).collect()
+        let gone = before
+            .keys()
+            .filter(|key| !whole && !self.0.contains_key(key))
+            .map(|key| (*key, 0));
+        let changed = self
+            .0
+            .iter()
+            .filter(|(key, number)| whole || before.get(key) != Some(number));
+        changed
+            .map(|(key, number)| (*key, *number))
+            .chain(gone)
+            .collect()
     }
 }
 
@@ -122,7 +135,11 @@ impl<K: Eq + Hash> PeerCounts<K> {
     /// A key's total over all peers.
     #[must_use]
     pub fn sum(&self, key: &K) -> usize {
-        self.0.values().filter_map(|known| known.get(key)).map(|number| *number as usize).sum()
+        self.0
+            .values()
+            .filter_map(|known| known.get(key))
+            .map(|number| *number as usize)
+            .sum()
     }
 }
 
@@ -133,16 +150,32 @@ mod tests {
     use super::*;
 
     fn node(name: &str) -> NodeKey {
-        NodeKey { name: name.into(), incarnation: 1 }
+        NodeKey {
+            name: name.into(),
+            incarnation: 1,
+        }
     }
 
     #[test]
     fn nodes_together_leave_little_untold_and_of_few_nothing() {
         for (limit, nodes) in [(25_000, 4), (100, 3), (8, 8), (1, 5)] {
             let untold = (report_threshold(limit, nodes) - 1) * nodes;
-            assert!(untold <= limit / UNREPORTED_DIVISOR, "{untold} of {limit} at {nodes} nodes");
+            assert!(
+                untold <= limit / UNREPORTED_DIVISOR,
+                "{untold} of {limit} at {nodes} nodes"
+            );
         }
-        assert_eq!(rate_report_threshold(Rate { tokens: 6_000, period_ms: 60_000, burst: 9 }, 2), 6);
+        assert_eq!(
+            rate_report_threshold(
+                Rate {
+                    tokens: 6_000,
+                    period_ms: 60_000,
+                    burst: 9
+                },
+                2
+            ),
+            6
+        );
     }
 
     #[test]
@@ -150,7 +183,10 @@ mod tests {
         let mut elsewhere = PeerCounts::default();
         elsewhere.note(&node("a"), true, vec![(1, 5), (2, 7)]);
         elsewhere.note(&node("b"), false, vec![(1, 1)]);
-        assert_eq!((elsewhere.sum(&1), elsewhere.sum(&2), elsewhere.sum(&3)), (6, 7, 0));
+        assert_eq!(
+            (elsewhere.sum(&1), elsewhere.sum(&2), elsewhere.sum(&3)),
+            (6, 7, 0)
+        );
         elsewhere.note(&node("a"), true, vec![(2, 1)]);
         assert_eq!((elsewhere.sum(&1), elsewhere.sum(&2)), (1, 1));
         elsewhere.forget(&node("a"));

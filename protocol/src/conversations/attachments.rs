@@ -40,8 +40,14 @@ impl Attachments {
 
     /// The newest message's first.
     pub fn parts(&mut self) -> Vec<&mut Part> {
-        let messages = self.message.iter_mut().chain(self.context.iter_mut().flatten().rev());
-        messages.flat_map(|message| &mut message.parts).filter(|part| part.kind == PartKind::File).collect()
+        let messages = self
+            .message
+            .iter_mut()
+            .chain(self.context.iter_mut().flatten().rev());
+        messages
+            .flat_map(|message| &mut message.parts)
+            .filter(|part| part.kind == PartKind::File)
+            .collect()
     }
 
     pub fn write_to(self, message: &mut Option<Json>, context: &mut Option<Json>) {

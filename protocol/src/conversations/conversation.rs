@@ -30,11 +30,18 @@ pub struct ConversationOwner {
 }
 
 impl ConversationOwner {
-    pub fn new(client: AgentId, external_client: Option<String>, limits: &Limits) -> Result<Self, Refusal> {
+    pub fn new(
+        client: AgentId,
+        external_client: Option<String>,
+        limits: &Limits,
+    ) -> Result<Self, Refusal> {
         if let Some(name) = &external_client {
             check_name(name, limits).map_err(|refusal| refusal.named("external_client"))?;
         }
-        Ok(Self { client, external_client })
+        Ok(Self {
+            client,
+            external_client,
+        })
     }
 
     /// The ids under which this owner's conversations are counted: the owner's own id, and the client agent's.
@@ -45,7 +52,13 @@ impl ConversationOwner {
 
     #[must_use]
     pub fn id(&self) -> [u8; 16] {
-        id_of(&[self.client.as_bytes(), self.external_client.as_deref().unwrap_or_default().as_bytes()])
+        id_of(&[
+            self.client.as_bytes(),
+            self.external_client
+                .as_deref()
+                .unwrap_or_default()
+                .as_bytes(),
+        ])
     }
 
     /// An id follows from owner and name, so a conversation can be followed before it exists.
@@ -60,7 +73,8 @@ impl ConversationOwner {
             );
             return Err(Refusal::field(ErrorCode::InvalidPayload, "name", message));
         }
-        let id = uuid::Builder::from_custom_bytes(id_of(&[&self.id(), name.as_bytes()])).into_uuid();
+        let id =
+            uuid::Builder::from_custom_bytes(id_of(&[&self.id(), name.as_bytes()])).into_uuid();
         Ok(ConversationId::from_bytes(id.into_bytes()))
     }
 }
@@ -193,7 +207,11 @@ pub enum Placed {
 impl Placed {
     #[must_use]
     pub const fn repeated(&self) -> Option<TaskId> {
-        if let Self::Repeated(task) = self { Some(*task) } else { None }
+        if let Self::Repeated(task) = self {
+            Some(*task)
+        } else {
+            None
+        }
     }
 }
 
@@ -216,7 +234,11 @@ pub fn version_after_restore(now: Timestamp) -> u64 {
 
 #[must_use]
 pub fn no_such_turn(field: &'static str) -> Refusal {
-    Refusal::field(ErrorCode::InvalidPayload, field, "must be the id of a turn of this conversation")
+    Refusal::field(
+        ErrorCode::InvalidPayload,
+        field,
+        "must be the id of a turn of this conversation",
+    )
 }
 
 fn title_of(text: &str) -> String {
@@ -229,7 +251,10 @@ impl Conversation {
     pub fn new(id: ConversationId, name: &str, first: &Task, text: &str) -> Self {
         Self {
             id,
-            owner: ConversationOwner { client: first.client, external_client: first.external_client.clone() },
+            owner: ConversationOwner {
+                client: first.client,
+                external_client: first.external_client.clone(),
+            },
             name: name.to_owned(),
             title: title_of(text),
             metadata: Json::empty_object(),
@@ -249,7 +274,10 @@ impl Conversation {
 
     /// Notes that a turn with this input was erased. A title that came from the turn's message is erased too.
     pub fn forget_turn(&mut self, input: &Json, now: Timestamp) {
-        if input.parse::<TurnInput>().is_ok_and(|input| title_of(&input.text) == self.title) {
+        if input
+            .parse::<TurnInput>()
+            .is_ok_and(|input| title_of(&input.text) == self.title)
+        {
             self.title.clear();
         }
         self.turn_count -= 1;
@@ -259,7 +287,11 @@ impl Conversation {
     /// The same conversation, with versions that follow `version`.
     #[must_use]
     pub fn after_version(self, version: u64) -> Self {
-        Self { version, base_version: version, ..self }
+        Self {
+            version,
+            base_version: version,
+            ..self
+        }
     }
 
     /// `version` is the last that a device has seen, or 0.
@@ -280,7 +312,11 @@ impl Conversation {
 
     pub fn check_length(&self, limits: &Limits) -> Result<(), Refusal> {
         let limit = limit!(limits, turns_per_conversation_max);
-        if self.turn_count < limit.value { Ok(()) } else { Err(limit.refusal(ErrorCode::LimitReached)) }
+        if self.turn_count < limit.value {
+            Ok(())
+        } else {
+            Err(limit.refusal(ErrorCode::LimitReached))
+        }
     }
 
     /// Whether so many turns are open that a backend's instructions are refused.
@@ -306,15 +342,24 @@ impl Conversation {
             ));
         }
         self.check_length(limits)?;
-        if turn.followers.is_some_and(|followers| self.head != Some(followers.head)) {
+        if turn
+            .followers
+            .is_some_and(|followers| self.head != Some(followers.head))
+        {
             return Err(ErrorCode::ConversationBusy.into());
         }
-        let Some(running) = self.open.first() else { return Ok(Vec::new()) };
-        let error = Json::of(&json!({ "type": "superseded", "message": "a newer turn replaced this turn" }));
+        let Some(running) = self.open.first() else {
+            return Ok(Vec::new());
+        };
+        let error = Json::of(
+            &json!({ "type": "superseded", "message": "a newer turn replaced this turn" }),
+        );
         let limit = limit!(limits, open_turns_max);
         match turn.if_busy {
             IfBusy::Reject => Err(ErrorCode::ConversationBusy.into()),
-            IfBusy::Queue if previous == self.head && self.open.len() - instructions >= limit.value => {
+            IfBusy::Queue
+                if previous == self.head && self.open.len() - instructions >= limit.value =>
+            {
                 Err(limit.refusal(ErrorCode::LimitReached))
             }
             IfBusy::Wait if turn.cannot_be_resent && instructions >= OPEN_INSTRUCTIONS_MAX => {
@@ -328,17 +373,29 @@ impl Conversation {
                 Err(limit.refusal(ErrorCode::LimitReached))
             }
             IfBusy::Wait => Ok(Vec::new()),
-            IfBusy::Interrupt if previous == self.head => {
-                Ok(self.open.iter().map(|open| (*open, Signal::Interrupt(error.clone()))).collect())
-            }
+            IfBusy::Interrupt if previous == self.head => Ok(self
+                .open
+                .iter()
+                .map(|open| (*open, Signal::Interrupt(error.clone())))
+                .collect()),
             // A person who writes instead of answering has moved on.
-            IfBusy::Queue if previous == self.head => Ok(vec![(*running, Signal::CancelIfAsking(error))]),
+            IfBusy::Queue if previous == self.head => {
+                Ok(vec![(*running, Signal::CancelIfAsking(error))])
+            }
             IfBusy::Queue | IfBusy::Interrupt => {
                 // Each open turn follows the one before it, so those up to `previous` are the new turn's own history.
-                let is_previous = |open: &TaskId| previous.is_some_and(|previous| previous.task == *open);
-                let place = self.open.iter().position(is_previous).filter(|_| turn.if_busy == IfBusy::Queue);
+                let is_previous =
+                    |open: &TaskId| previous.is_some_and(|previous| previous.task == *open);
+                let place = self
+                    .open
+                    .iter()
+                    .position(is_previous)
+                    .filter(|_| turn.if_busy == IfBusy::Queue);
                 let superseded = &self.open[place.map_or(0, |place| place + 1)..];
-                Ok(superseded.iter().map(|open| (*open, Signal::Cancel(error.clone()))).collect())
+                Ok(superseded
+                    .iter()
+                    .map(|open| (*open, Signal::Cancel(error.clone())))
+                    .collect())
             }
         }
     }
@@ -346,7 +403,10 @@ impl Conversation {
     /// Makes a turn the head. Its job is held if older turns are open.
     pub fn append(&mut self, turn: &NewTurn, previous: Option<Position>) -> (Job, TurnEntry) {
         let mut job = turn.job.clone();
-        let position = Position { task: job.id, depth: previous.map_or(0, |previous| previous.depth) + 1 };
+        let position = Position {
+            task: job.id,
+            depth: previous.map_or(0, |previous| previous.depth) + 1,
+        };
         let previous = previous.map(|previous| previous.task);
         job.make_turn(self.id, previous, !self.open.is_empty());
         if !job.work.status().is_final() {
@@ -376,7 +436,10 @@ impl Conversation {
         let previous = self.head?;
         self.open.retain(|open| *open != instruction);
         self.open.push(instruction);
-        self.head = Some(Position { task: instruction, depth: previous.depth + 1 });
+        self.head = Some(Position {
+            task: instruction,
+            depth: previous.depth + 1,
+        });
         Some(previous)
     }
 

@@ -82,8 +82,12 @@ pub struct IdentityProvider {
 /// A claim by its name, which may have dots itself, as a URL has.
 fn claim_at(claims: &Json, path: &str) -> Option<Json> {
     let mut fields: BTreeMap<String, Json> = claims.parse().ok()?;
-    let mut inner = path.match_indices('.').map(|(at, _)| (&path[..at], &path[at + 1..]));
-    fields.remove(path).or_else(|| inner.find_map(|(name, rest)| claim_at(fields.get(name)?, rest)))
+    let mut inner = path
+        .match_indices('.')
+        .map(|(at, _)| (&path[..at], &path[at + 1..]));
+    fields
+        .remove(path)
+        .or_else(|| inner.find_map(|(name, rest)| claim_at(fields.get(name)?, rest)))
 }
 
 impl IdentityProvider {
@@ -103,7 +107,9 @@ impl IdentityProvider {
 }
 
 pub fn check_targets(targets: &[String], limits: &Limits) -> Result<(), Refusal> {
-    let chars_max = limits.capability_chars_max.max(uuid::fmt::Hyphenated::LENGTH);
+    let chars_max = limits
+        .capability_chars_max
+        .max(uuid::fmt::Hyphenated::LENGTH);
     let is_valid = |target: &String| (1..=chars_max).contains(&target.chars().count());
     if (1..=TARGETS_MAX).contains(&targets.len()) && targets.iter().all(is_valid) {
         return Ok(());
@@ -118,10 +124,15 @@ pub fn check_targets(targets: &[String], limits: &Limits) -> Result<(), Refusal>
 impl EndUserSettings {
     /// Errors name their field below `end_users`.
     pub fn check(&self, owner: UserId, limits: &Limits) -> Result<(), Refusal> {
-        let invalid = |field, message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
-        check_targets(&self.targets, limits).map_err(|refusal| refusal.named("end_users.targets"))?;
+        let invalid =
+            |field, message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
+        check_targets(&self.targets, limits)
+            .map_err(|refusal| refusal.named("end_users.targets"))?;
         for (field, limit) in [
-            ("end_users.turns_per_minute", self.turns_per_minute.map(u64::from)),
+            (
+                "end_users.turns_per_minute",
+                self.turns_per_minute.map(u64::from),
+            ),
             ("end_users.stored_bytes_max", self.stored_bytes_max),
             ("end_users.open_turns_max", self.open_turns_max),
             ("end_users.requests_max", self.requests_max.map(u64::from)),
@@ -130,8 +141,16 @@ impl EndUserSettings {
                 return invalid(field, "must be at least 1".into());
             }
         }
-        if let Some(IdentityProvider { url, issuer, audience, audience_claim, tags }) = &self.jwks {
-            tags.iter().try_for_each(|tags| Tags::from_iter(tags.clone()).check("end_users.jwks.tags"))?;
+        if let Some(IdentityProvider {
+            url,
+            issuer,
+            audience,
+            audience_claim,
+            tags,
+        }) = &self.jwks
+        {
+            tags.iter()
+                .try_for_each(|tags| Tags::from_iter(tags.clone()).check("end_users.jwks.tags"))?;
             for (field, text) in [
                 ("end_users.jwks.url", Some(url)),
                 ("end_users.jwks.issuer", Some(issuer)),
@@ -139,22 +158,37 @@ impl EndUserSettings {
                 ("end_users.jwks.audience_claim", audience_claim.as_ref()),
             ] {
                 if text.is_some_and(|text| !(1..=JWKS_FIELD_BYTES_MAX).contains(&text.len())) {
-                    return invalid(field, format!("must have 1 to {JWKS_FIELD_BYTES_MAX} bytes"));
+                    return invalid(
+                        field,
+                        format!("must have 1 to {JWKS_FIELD_BYTES_MAX} bytes"),
+                    );
                 }
             }
         }
-        if self.task.as_ref().is_some_and(|task| task.as_bytes().len() > TASK_BYTES_MAX) {
-            return invalid("end_users.task", format!("must have at most {TASK_BYTES_MAX} bytes of JSON"));
+        if self
+            .task
+            .as_ref()
+            .is_some_and(|task| task.as_bytes().len() > TASK_BYTES_MAX)
+        {
+            return invalid(
+                "end_users.task",
+                format!("must have at most {TASK_BYTES_MAX} bytes of JSON"),
+            );
         }
         let checked = self.task().and_then(|task| {
             task.tags.iter().try_for_each(|tags| tags.check("tags"))?;
             QueueRecord::requested(&task, Some(owner), Timestamp::default())
         });
-        checked.map(drop).map_err(|refusal| refusal.below("end_users.task"))
+        checked
+            .map(drop)
+            .map_err(|refusal| refusal.below("end_users.task"))
     }
 
     fn task(&self) -> Result<TaskRequest, Refusal> {
-        Ok(unknown_fields::read::<TurnRequest>(self.task.as_ref().map_or("{}", Json::as_str))?.task())
+        Ok(
+            unknown_fields::read::<TurnRequest>(self.task.as_ref().map_or("{}", Json::as_str))?
+                .task(),
+        )
     }
 
     /// Whether a node of an earlier release can read the settings.
@@ -162,15 +196,21 @@ impl EndUserSettings {
     pub fn has_only_released_fields(&self) -> bool {
         let has_shares =
             self.stored_bytes_max.or(self.open_turns_max).is_some() || self.requests_max.is_some();
-        let has_tags = self.task().is_ok_and(|task| task.tags.is_some() || task.budget.is_some());
-        let is_released =
-            |provider: &IdentityProvider| provider.audience_claim.is_none() && provider.tags.is_none();
+        let has_tags = self
+            .task()
+            .is_ok_and(|task| task.tags.is_some() || task.budget.is_some());
+        let is_released = |provider: &IdentityProvider| {
+            provider.audience_claim.is_none() && provider.tags.is_none()
+        };
         !has_shares && !has_tags && self.jwks.as_ref().is_none_or(is_released)
     }
 
     #[must_use]
     pub fn requests(&self) -> Limit {
-        Limit { setting: "end_users.requests_max", value: self.requests_max.unwrap_or(REQUESTS) as usize }
+        Limit {
+            setting: "end_users.requests_max",
+            value: self.requests_max.unwrap_or(REQUESTS) as usize,
+        }
     }
 
     #[must_use]
@@ -226,7 +266,10 @@ pub struct EndUser {
 impl EndUser {
     #[must_use]
     pub fn owner(&self) -> ConversationOwner {
-        ConversationOwner { client: self.agent.id, external_client: Some(self.identity.sub.clone()) }
+        ConversationOwner {
+            client: self.agent.id,
+            external_client: Some(self.identity.sub.clone()),
+        }
     }
 
     /// An end user owns no child task, since a child inherits its external client from a task that may be another agent's.
@@ -241,28 +284,46 @@ impl EndUser {
 
     #[must_use]
     pub fn lists_target_of(&self, task: &Task) -> bool {
-        let is_named = task.queue.as_ref().is_none_or(|record| record.terms.policy.is_named);
-        self.lists(None, &task.capability) || is_named && self.lists(Some(task.provider), &task.capability)
+        let is_named = task
+            .queue
+            .as_ref()
+            .is_none_or(|record| record.terms.policy.is_named);
+        self.lists(None, &task.capability)
+            || is_named && self.lists(Some(task.provider), &task.capability)
     }
 
     fn lists(&self, provider: Option<AgentId>, capability: &str) -> bool {
         self.target_lists().all(|targets| match provider {
             Some(provider) => targets.iter().any(|target| target.parse() == Ok(provider)),
-            None => targets.iter().any(|target| target == ANY_CAPABILITY) || has(targets, capability),
+            None => {
+                targets.iter().any(|target| target == ANY_CAPABILITY) || has(targets, capability)
+            }
         })
     }
 
     /// The request for a turn's task: the app's terms, and the user's target if they name one.
     pub fn task(&self, turn: &TurnRequest) -> Result<TaskRequest, Refusal> {
         if let Some(field) = turn.first_term() {
-            return Err(Refusal::field(ErrorCode::Forbidden, field, "cannot be set by an end user"));
+            return Err(Refusal::field(
+                ErrorCode::Forbidden,
+                field,
+                "cannot be set by an end user",
+            ));
         }
-        let TaskRequest { capability, provider_agent_id, .. } = turn.task();
+        let TaskRequest {
+            capability,
+            provider_agent_id,
+            ..
+        } = turn.task();
         let terms = self.settings.task()?;
         // If the target is an agent, the capability is a term like any other.
         let is_fixed = provider_agent_id.is_some() && !terms.capability.is_empty();
         Ok(TaskRequest {
-            capability: if is_fixed { terms.capability } else { capability },
+            capability: if is_fixed {
+                terms.capability
+            } else {
+                capability
+            },
             provider_agent_id,
             external_client: Some(self.identity.sub.clone()),
             tags: Some(terms.tags.unwrap_or_default().with(&self.tags)),
@@ -292,7 +353,11 @@ impl EndUser {
         {
             return Ok(());
         }
-        Err(Refusal::field(ErrorCode::Forbidden, "capability", "is not offered by the target agent"))
+        Err(Refusal::field(
+            ErrorCode::Forbidden,
+            "capability",
+            "is not offered by the target agent",
+        ))
     }
 
     /// The target of a first turn that names none: the app's usual one, or the only one that this user has.
@@ -306,18 +371,28 @@ impl EndUser {
             .target_lists()
             .find(|targets| matches!(targets, [only] if only != ANY_CAPABILITY))?
             .first()?;
-        Some(only.parse().map_or_else(|_| (only.clone(), None), |agent| (String::new(), Some(agent))))
+        Some(only.parse().map_or_else(
+            |_| (only.clone(), None),
+            |agent| (String::new(), Some(agent)),
+        ))
     }
 
     fn target_lists(&self) -> impl Iterator<Item = &[String]> {
-        self.targets.iter().chain([&self.settings.targets]).map(Vec::as_slice)
+        self.targets
+            .iter()
+            .chain([&self.settings.targets])
+            .map(Vec::as_slice)
     }
 
     pub fn check_target(&self, task: &TaskRequest) -> Result<(), Refusal> {
         if self.lists(task.provider_agent_id, &task.capability) {
             return Ok(());
         }
-        let field = if task.provider_agent_id.is_some() { "provider_agent_id" } else { "capability" };
+        let field = if task.provider_agent_id.is_some() {
+            "provider_agent_id"
+        } else {
+            "capability"
+        };
         Err(Refusal::field(
             ErrorCode::Forbidden,
             field,
@@ -347,7 +422,13 @@ pub fn without_backend_fields(mut task: Task) -> Task {
         Json::null()
     };
     let error = task.error.as_ref().map(general_error);
-    Task { input, input_omitted: false, error, tags: Tags::default(), ..task }
+    Task {
+        input,
+        input_omitted: false,
+        error,
+        tags: Tags::default(),
+        ..task
+    }
 }
 
 /// Gives an end user's turn what the backend has set in the turn that it replaces, since the page never had that.
@@ -355,7 +436,8 @@ pub fn without_backend_fields(mut task: Task) -> Task {
 pub fn keep_backend_fields(input: &mut TurnInput, replaced: &Task, is_forwarded: bool) -> bool {
     let earlier = TurnInput::of_task(replaced);
     keep_system_messages(input, &earlier);
-    let may_replace = replaced.has_end_users_options() || is_forwarded && replaced.has_forwarded_options();
+    let may_replace =
+        replaced.has_end_users_options() || is_forwarded && replaced.has_forwarded_options();
     let options = earlier.options.filter(|_| !may_replace);
     let has_options = options.is_some();
     input.options = options.or(input.options.take());
@@ -365,7 +447,10 @@ pub fn keep_backend_fields(input: &mut TurnInput, replaced: &Task, is_forwarded:
 /// Carries the system messages of a replaced turn over, unless the new turn has its own.
 fn keep_system_messages(input: &mut TurnInput, earlier: &TurnInput) {
     let messages_of = |context: &Option<Json>| -> Vec<Json> {
-        context.as_ref().and_then(|context| context.parse().ok()).unwrap_or_default()
+        context
+            .as_ref()
+            .and_then(|context| context.parse().ok())
+            .unwrap_or_default()
     };
     let is_system = |message: &Json| has_role(message, ["system", "developer"]);
     let (mut context, sent) = (messages_of(&earlier.context), messages_of(&input.context));
@@ -381,7 +466,9 @@ fn has_role(message: &Json, roles: [&str; 2]) -> bool {
     struct Message {
         role: String,
     }
-    message.parse().is_ok_and(|Message { role }| roles.contains(&role.as_str()))
+    message
+        .parse()
+        .is_ok_and(|Message { role }| roles.contains(&role.as_str()))
 }
 
 /// The messages of a context that a page would show.
@@ -395,7 +482,10 @@ fn what_was_said(context: &Json) -> Json {
 #[must_use]
 pub fn general_ending(ending: Ending) -> Ending {
     let (_, error) = ending.documents();
-    Ending { document: error.map(general_error).unwrap_or(ending.document), ..ending }
+    Ending {
+        document: error.map(general_error).unwrap_or(ending.document),
+        ..ending
+    }
 }
 
 /// An error as end users get it: only its type stays, since a worker may have put anything into the other fields.
@@ -409,7 +499,9 @@ pub fn general_error(error: &Json) -> Json {
     struct Details {
         user_message: String,
     }
-    let Ok(Error { details }) = cause_of(error).parse() else { return bare_error(error) };
+    let Ok(Error { details }) = cause_of(error).parse() else {
+        return bare_error(error);
+    };
     Json::of(
         &json!({ "type": error_type(error).unwrap_or("failed".into()), "message": details.user_message }),
     )

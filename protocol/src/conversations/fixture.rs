@@ -18,7 +18,10 @@ use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::{Task, TaskRequest};
 
 pub const CLIENT: AgentId = AgentId::from_bytes([0xc1; 16]);
-pub const WORKER: Worker = Worker { agent: AgentId::from_bytes([0xa0; 16]), socket: None };
+pub const WORKER: Worker = Worker {
+    agent: AgentId::from_bytes([0xa0; 16]),
+    socket: None,
+};
 
 pub fn parsed<T: DeserializeOwned>(source: impl Serialize) -> T {
     Json::of(&source).parse().unwrap()
@@ -49,11 +52,19 @@ pub fn task(number: u8) -> Task {
         .owned_by(Some(UserId::from_bytes([2; 16])))
         .queued(&TaskRequest::default())
         .unwrap();
-    Task { input: Json::of(&TurnInput::of_text("hi".into())), ..task }
+    Task {
+        input: Json::of(&TurnInput::of_text("hi".into())),
+        ..task
+    }
 }
 
 pub fn empty_conversation() -> Conversation {
-    Conversation::new(ConversationId::from_bytes([0xcc; 16]), "chat", &task(1), "hi")
+    Conversation::new(
+        ConversationId::from_bytes([0xcc; 16]),
+        "chat",
+        &task(1),
+        "hi",
+    )
 }
 
 pub fn new_turn(task: Task, if_busy: IfBusy) -> NewTurn {
@@ -74,7 +85,9 @@ pub fn new_turn(task: Task, if_busy: IfBusy) -> NewTurn {
 
 /// Appends a turn behind the head.
 pub fn append(conversation: &mut Conversation, task: Task) -> Job {
-    conversation.append(&new_turn(task, IfBusy::Queue), conversation.head).0
+    conversation
+        .append(&new_turn(task, IfBusy::Queue), conversation.head)
+        .0
 }
 
 #[track_caller]

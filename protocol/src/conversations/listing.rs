@@ -16,7 +16,11 @@ impl TitleSearch {
     /// `None` for a text without words, which finds all.
     #[must_use]
     pub fn new(text: &str) -> Option<Self> {
-        let words: Vec<_> = text.split_whitespace().take(TITLE_CHARS_MAX).map(without_case).collect();
+        let words: Vec<_> = text
+            .split_whitespace()
+            .take(TITLE_CHARS_MAX)
+            .map(without_case)
+            .collect();
         (!words.is_empty()).then_some(Self { words })
     }
 
@@ -50,9 +54,15 @@ mod tests {
     #[test]
     fn a_search_finds_all_its_words_in_any_case_and_order() {
         let finds = |text, title| TitleSearch::new(text).unwrap().finds(title);
-        assert!(finds("lisbon TRIP", "A trip to Lisbon") && finds("ÜBER strasse", "über die Straße"));
+        assert!(
+            finds("lisbon TRIP", "A trip to Lisbon") && finds("ÜBER strasse", "über die Straße")
+        );
         assert!(finds("100%", "100% sure") && finds("東京", "東京の天気"));
-        assert!(!finds("trip rome", "A trip to Lisbon") && !finds("%", "anything") && !finds("a_c", "abc"));
+        assert!(
+            !finds("trip rome", "A trip to Lisbon")
+                && !finds("%", "anything")
+                && !finds("a_c", "abc")
+        );
         assert!(TitleSearch::new(" \t").is_none());
     }
 }

@@ -168,16 +168,32 @@ pub(super) struct Message<P> {
 
 impl Message<Part> {
     const fn of(parts: Vec<Part>) -> Self {
-        Self { id: None, role: None, parts, extra: None }
+        Self {
+            id: None,
+            role: None,
+            parts,
+            extra: None,
+        }
     }
 
     fn read(json: &Json, path: &str, kinds: &[PartKind]) -> Result<Self, Refusal> {
         let below_path = |refusal: Refusal| refusal.below(path);
-        let Message::<Json> { id, role, parts, extra } = read_object(json.as_str()).map_err(below_path)?;
+        let Message::<Json> {
+            id,
+            role,
+            parts,
+            extra,
+        } = read_object(json.as_str()).map_err(below_path)?;
         if parts.len() > ITEMS_MAX {
-            return Err(below_path(invalid("parts", format!("must have at most {ITEMS_MAX} items"))));
+            return Err(below_path(invalid(
+                "parts",
+                format!("must have at most {ITEMS_MAX} items"),
+            )));
         }
-        if id.as_ref().is_some_and(|id| id.chars().count() > MESSAGE_ID_CHARS_MAX) {
+        if id
+            .as_ref()
+            .is_some_and(|id| id.chars().count() > MESSAGE_ID_CHARS_MAX)
+        {
             return Err(below_path(invalid(
                 "id",
                 format!("must have at most {MESSAGE_ID_CHARS_MAX} characters"),
@@ -191,15 +207,35 @@ impl Message<Part> {
             }
             Ok(part)
         };
-        Ok(Self { id, role, extra, parts: parts.iter().enumerate().map(read).collect::<Result<_, _>>()? })
+        Ok(Self {
+            id,
+            role,
+            extra,
+            parts: parts
+                .iter()
+                .enumerate()
+                .map(read)
+                .collect::<Result<_, _>>()?,
+        })
     }
 
     /// What an end user's context keeps of a message. Anything but text could forge a tool's result or an approval.
     fn text_alone(self) -> Option<Self> {
-        let role = self.role.filter(|role| role == "user" || role == "assistant")?;
-        let texts = self.parts.into_iter().filter(|part| part.kind == PartKind::Text);
-        let parts: Vec<Part> = texts.filter_map(|part| part.text.map(Part::of_text)).collect();
-        (!parts.is_empty()).then(|| Self { id: self.id, role: Some(role), ..Self::of(parts) })
+        let role = self
+            .role
+            .filter(|role| role == "user" || role == "assistant")?;
+        let texts = self
+            .parts
+            .into_iter()
+            .filter(|part| part.kind == PartKind::Text);
+        let parts: Vec<Part> = texts
+            .filter_map(|part| part.text.map(Part::of_text))
+            .collect();
+        (!parts.is_empty()).then(|| Self {
+            id: self.id,
+            role: Some(role),
+            ..Self::of(parts)
+        })
     }
 }
 
@@ -208,9 +244,16 @@ fn invalid(field: &'static str, message: impl Into<String>) -> Refusal {
 }
 
 fn read_context(context: &Json, is_trusted: bool) -> Result<Option<Json>, Refusal> {
-    let sent = context.parse::<Vec<Json>>().ok().filter(|messages| messages.len() <= ITEMS_MAX);
-    let sent =
-        sent.ok_or_else(|| invalid("context", format!("must be a list of at most {ITEMS_MAX} messages")))?;
+    let sent = context
+        .parse::<Vec<Json>>()
+        .ok()
+        .filter(|messages| messages.len() <= ITEMS_MAX);
+    let sent = sent.ok_or_else(|| {
+        invalid(
+            "context",
+            format!("must be a list of at most {ITEMS_MAX} messages"),
+        )
+    })?;
     let mut kept = Vec::new();
     for (place, message) in sent.iter().enumerate() {
         let path = format!("context[{place}]");
@@ -218,7 +261,11 @@ fn read_context(context: &Json, is_trusted: bool) -> Result<Option<Json>, Refusa
         if message.role.is_none() {
             return Err(Refusal::invalid("is missing").named(format!("{path}.role")));
         }
-        let message = if is_trusted { Some(message) } else { message.text_alone() };
+        let message = if is_trusted {
+            Some(message)
+        } else {
+            message.text_alone()
+        };
         kept.extend(message.as_ref().map(Json::of));
     }
     Ok((!sent.is_empty()).then(|| Json::of(&kept)))
@@ -227,11 +274,20 @@ fn read_context(context: &Json, is_trusted: bool) -> Result<Option<Json>, Refusa
 impl TurnRequest {
     #[must_use]
     pub fn of_message(message: Json, options: Option<Json>, context: Option<Json>) -> Self {
-        Self { message: Some(message), options, context, ..Self::default() }
+        Self {
+            message: Some(message),
+            options,
+            context,
+            ..Self::default()
+        }
     }
 
     /// Checks the turn's own fields. Returns its input and its message's id. An end user's context is not trusted.
-    pub fn read(&self, is_trusted: bool, limits: &Limits) -> Result<(TurnInput, Option<String>), Refusal> {
+    pub fn read(
+        &self,
+        is_trusted: bool,
+        limits: &Limits,
+    ) -> Result<(TurnInput, Option<String>), Refusal> {
         if self.input.is_some() {
             return Err(invalid(
                 "input",
@@ -239,23 +295,42 @@ impl TurnRequest {
             ));
         }
         let limit = limit!(limits, idempotency_key_bytes_max);
-        if self.key.as_ref().is_some_and(|key| !(1..=limit.value).contains(&key.len())) {
+        if self
+            .key
+            .as_ref()
+            .is_some_and(|key| !(1..=limit.value).contains(&key.len()))
+        {
             return Err(limit.missed_by(ErrorCode::InvalidPayload, "key", "bytes"));
         }
         let (field, sent) = match &self.instruction {
             Some(_) => ("instruction", self.checked_instruction(is_trusted)?),
             None => ("message", self.message.as_ref()),
         };
-        let sent =
-            sent.ok_or_else(|| invalid(field, "is missing. Send a string, or an object with `parts`"))?;
+        let sent = sent.ok_or_else(|| {
+            invalid(
+                field,
+                "is missing. Send a string, or an object with `parts`",
+            )
+        })?;
         let message = match sent.parse::<String>() {
             Ok(text) => Message::of(vec![Part::of_text(text)]),
-            Err(_) => Message { role: None, ..Message::read(sent, field, PartKind::OF_MESSAGES)? },
+            Err(_) => Message {
+                role: None,
+                ..Message::read(sent, field, PartKind::OF_MESSAGES)?
+            },
         };
-        if message.parts.iter().all(|part| part.text.as_ref().is_some_and(String::is_empty)) {
+        if message
+            .parts
+            .iter()
+            .all(|part| part.text.as_ref().is_some_and(String::is_empty))
+        {
             return Err(invalid(field, "must not be empty"));
         }
-        let context = self.context.as_ref().map(|context| read_context(context, is_trusted)).transpose()?;
+        let context = self
+            .context
+            .as_ref()
+            .map(|context| read_context(context, is_trusted))
+            .transpose()?;
         let input = TurnInput {
             options: self.options.clone(),
             context: context.flatten(),
@@ -266,7 +341,11 @@ impl TurnRequest {
 
     fn checked_instruction(&self, is_trusted: bool) -> Result<Option<&Json>, Refusal> {
         if !is_trusted {
-            return Err(Refusal::field(ErrorCode::Forbidden, "instruction", "cannot be set by an end user"));
+            return Err(Refusal::field(
+                ErrorCode::Forbidden,
+                "instruction",
+                "cannot be set by an end user",
+            ));
         }
         if self.message.is_some() {
             return Err(invalid(
@@ -275,7 +354,11 @@ impl TurnRequest {
             ));
         }
         if self.previous_task_id.is_some() || self.if_busy == Some(IfBusy::Interrupt) {
-            let field = if self.previous_task_id.is_some() { "previous_task_id" } else { "if_busy" };
+            let field = if self.previous_task_id.is_some() {
+                "previous_task_id"
+            } else {
+                "if_busy"
+            };
             return Err(invalid(
                 field,
                 "cannot have this value when `instruction` is set. To replace or interrupt a turn, send \
@@ -297,8 +380,17 @@ impl TurnRequest {
 
 impl TurnInput {
     fn of_message(message: &Message<Part>) -> Self {
-        let text = message.parts.iter().filter_map(|part| part.text.as_deref()).collect();
-        Self { text, message: Some(Json::of(message)), options: None, context: None }
+        let text = message
+            .parts
+            .iter()
+            .filter_map(|part| part.text.as_deref())
+            .collect();
+        Self {
+            text,
+            message: Some(Json::of(message)),
+            options: None,
+            context: None,
+        }
     }
 
     #[must_use]
@@ -308,7 +400,10 @@ impl TurnInput {
 
     /// Whether the message only repeats the context's last one, which need not be the user's. The OpenAI door marks those.
     pub(super) fn repeats_context(&self) -> bool {
-        let message = self.message.as_ref().and_then(|message| message.parse::<Message<Json>>().ok());
+        let message = self
+            .message
+            .as_ref()
+            .and_then(|message| message.parse::<Message<Json>>().ok());
         let extra = message.and_then(|message| message.extra?.parse::<serde_json::Value>().ok());
         extra.is_some_and(|extra| extra["openai"]["in_context"] == true)
     }
@@ -321,7 +416,11 @@ impl TurnInput {
             options: self.options.clone(),
             context: self.context.clone(),
         };
-        check_document(&Json::of(&sent), field, limit!(limits, task_document_bytes_max))
+        check_document(
+            &Json::of(&sent),
+            field,
+            limit!(limits, task_document_bytes_max),
+        )
     }
 
     /// A turn's input, or that of another task as a message.
@@ -340,18 +439,29 @@ impl TurnInput {
         }
         let files = listed_files(&task.input);
         let (first, options, files) = match read_object(task.input.as_str()) {
-            Ok(PlainMessage { text, options, files: listed })
-                if listed.len() == files.len() && (text.is_some() || !files.is_empty()) =>
-            {
+            Ok(PlainMessage {
+                text,
+                options,
+                files: listed,
+            }) if listed.len() == files.len() && (text.is_some() || !files.is_empty()) => {
                 (text.map(Part::of_text), options, files)
             }
             // The document itself has the content or the address of any other file.
             _ => {
-                let stored = files.into_iter().filter(|file| Reference::in_part(file).is_some());
-                (Part::of_document("input", &task.input), None, stored.collect())
+                let stored = files
+                    .into_iter()
+                    .filter(|file| Reference::in_part(file).is_some());
+                (
+                    Part::of_document("input", &task.input),
+                    None,
+                    stored.collect(),
+                )
             }
         };
-        Self { options, ..Self::of_message(&Message::of(first.into_iter().chain(files).collect())) }
+        Self {
+            options,
+            ..Self::of_message(&Message::of(first.into_iter().chain(files).collect()))
+        }
     }
 }
 
@@ -361,11 +471,13 @@ fn listed_files(input: &Json) -> Vec<Part> {
     struct WithFiles {
         files: Vec<Json>,
     }
-    let listed = read_object(input.as_str()).map(|WithFiles { files }| files).unwrap_or_default();
+    let listed = read_object(input.as_str())
+        .map(|WithFiles { files }| files)
+        .unwrap_or_default();
     let read = |json: &Json| {
         let part = Part::read(json, "files", &[PartKind::File]).ok()?;
-        let is_checked =
-            Reference::in_part(&part).is_none_or(|reference| files_in(json).contains(&reference.file));
+        let is_checked = Reference::in_part(&part)
+            .is_none_or(|reference| files_in(json).contains(&reference.file));
         is_checked.then_some(part)
     };
     listed.iter().filter_map(read).collect()
@@ -384,11 +496,20 @@ pub struct ConversationPatch {
 
 impl ConversationPatch {
     pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
-        if self.title.as_ref().is_some_and(|title| title.0.chars().count() > TITLE_CHARS_MAX) {
-            return Err(invalid("title", format!("must have at most {TITLE_CHARS_MAX} characters")));
+        if self
+            .title
+            .as_ref()
+            .is_some_and(|title| title.0.chars().count() > TITLE_CHARS_MAX)
+        {
+            return Err(invalid(
+                "title",
+                format!("must have at most {TITLE_CHARS_MAX} characters"),
+            ));
         }
         let limit = limit!(limits, task_metadata_bytes_max);
-        self.metadata.iter().try_for_each(|metadata| check_document(metadata, "metadata", limit))
+        self.metadata
+            .iter()
+            .try_for_each(|metadata| check_document(metadata, "metadata", limit))
     }
 }
 

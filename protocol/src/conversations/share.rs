@@ -32,7 +32,9 @@ impl EndUserShare {
     /// The other arguments are the quotas of the app's owner.
     #[must_use]
     pub fn new(settings: &EndUserSettings, stored_bytes: Option<u64>, open_tasks: u64) -> Self {
-        let bytes = stored_bytes.map_or(STORED_BYTES, |quota| STORED_BYTES.min(quota / USERS_PER_QUOTA));
+        let bytes = stored_bytes.map_or(STORED_BYTES, |quota| {
+            STORED_BYTES.min(quota / USERS_PER_QUOTA)
+        });
         let open_turns = (open_tasks / USERS_PER_QUOTA).clamp(1, OPEN_TURNS);
         Self {
             bytes: Limit {
@@ -61,26 +63,29 @@ impl ShareEstimate {
     pub const fn needs_count(&self, share: &EndUserShare, more: EndUserUsage, now_ms: u64) -> bool {
         let bytes = more.bytes + self.open_turns.added() * ANSWER_BYTES;
         let is_near = self.bytes.is_near(bytes, share.bytes.value)
-            || self.open_turns.is_near(more.open_turns, share.open_turns.value);
+            || self
+                .open_turns
+                .is_near(more.open_turns, share.open_turns.value);
         self.bytes.needs_count(is_near, now_ms)
     }
 
     pub const fn set_count(&mut self, counted: EndUserUsage, began_ms: u64, now_ms: u64) {
         self.bytes.set_count(counted.bytes);
         self.open_turns.set_count(counted.open_turns);
-        self.bytes.pause_after_count(now_ms.saturating_sub(began_ms + QUICK_COUNT_MS), now_ms);
+        self.bytes
+            .pause_after_count(now_ms.saturating_sub(began_ms + QUICK_COUNT_MS), now_ms);
         self.bytes.expires_at_ms = self.bytes.paused_until_ms + COUNT_KEPT_MS;
     }
 
     /// Notes `more`, or refuses it if it does not fit.
     pub fn add(&mut self, share: &EndUserShare, more: EndUserUsage) -> Result<(), Refusal> {
         if !self.bytes.fits(more.bytes, share.bytes.value) {
-            let message =
-                "this request would exceed the end user's storage limit. Delete a conversation to free space";
+            let message = "this request would exceed the end user's storage limit. Delete a conversation to free space";
             return Err(Refusal::saying(ErrorCode::QuotaExceeded, message).at(&share.bytes));
         }
         if more.open_turns > 0 && !self.open_turns.fits(1, share.open_turns.value) {
-            let message = "this end user has too many open turns. Stop some turns, or wait for them to end";
+            let message =
+                "this end user has too many open turns. Stop some turns, or wait for them to end";
             return Err(Refusal::saying(ErrorCode::LimitReached, message).at(&share.open_turns));
         }
         self.bytes.add(more.bytes);
@@ -105,13 +110,19 @@ mod tests {
     }
 
     const fn turn(bytes: u64) -> EndUserUsage {
-        EndUserUsage { bytes, open_turns: 1 }
+        EndUserUsage {
+            bytes,
+            open_turns: 1,
+        }
     }
 
     #[test]
     fn a_share_is_at_most_an_eighth_of_the_owners_quotas_unless_the_app_sets_it() {
         let values = |share: EndUserShare| [share.bytes.value, share.open_turns.value];
-        assert_eq!(values(share(json!({}), None, 100_000)), [1_024 * MIB, 1_000]);
+        assert_eq!(
+            values(share(json!({}), None, 100_000)),
+            [1_024 * MIB, 1_000]
+        );
         assert_eq!(values(share(json!({}), Some(80 * MIB), 4)), [10 * MIB, 1]);
         let own = json!({ "stored_bytes_max": 50 * MIB, "open_turns_max": 3 });
         assert_eq!(values(share(own, Some(80 * MIB), 4)), [50 * MIB, 3]);
@@ -119,13 +130,23 @@ mod tests {
 
     #[test]
     fn what_would_pass_the_share_is_refused_and_not_noted() {
-        let share = share(json!({ "stored_bytes_max": MIB, "open_turns_max": 2 }), None, 100);
+        let share = share(
+            json!({ "stored_bytes_max": MIB, "open_turns_max": 2 }),
+            None,
+            100,
+        );
         let mut estimate = ShareEstimate::default();
         let mut add = |more| estimate.add(&share, more).map_err(|refusal| refusal.code);
         assert_eq!(add(turn(MIB + 1)), Err(ErrorCode::QuotaExceeded));
         assert_eq!([add(turn(10)), add(turn(10))], [Ok(()), Ok(())]);
         assert_eq!(add(turn(10)), Err(ErrorCode::LimitReached));
-        assert_eq!(add(EndUserUsage { bytes: MIB - 20, open_turns: 0 }), Ok(()));
+        assert_eq!(
+            add(EndUserUsage {
+                bytes: MIB - 20,
+                open_turns: 0
+            }),
+            Ok(())
+        );
     }
 
     #[test]
@@ -137,8 +158,18 @@ mod tests {
         assert!(!estimate.needs_count(&share, turn(8 * MIB), 2));
         assert!(estimate.needs_count(&share, turn(1), COUNT_KEPT_MS + 1));
 
-        estimate.set_count(EndUserUsage { bytes: 1_020 * MIB, open_turns: 0 }, 0, 1_050);
-        assert!(!estimate.needs_count(&share, turn(8 * MIB), 2_000), "a slow count is not repeated at once");
+        estimate.set_count(
+            EndUserUsage {
+                bytes: 1_020 * MIB,
+                open_turns: 0,
+            },
+            0,
+            1_050,
+        );
+        assert!(
+            !estimate.needs_count(&share, turn(8 * MIB), 2_000),
+            "a slow count is not repeated at once"
+        );
         assert!(estimate.needs_count(&share, turn(8 * MIB), 11_050));
     }
 }

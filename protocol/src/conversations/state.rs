@@ -103,10 +103,20 @@ pub fn store(chain: &[StoredState], task: TaskId, state: &[u8]) -> StoredState {
 /// `None` where a base saves nothing, or where a read would take more than twice the state's bytes.
 fn on_base(chain: &[StoredState], task: TaskId, state: &[u8]) -> Option<StoredState> {
     let number = chain.last()?.number + 1;
-    let stride = STRIDES.into_iter().find(|stride| number % stride == 0).unwrap_or(1);
-    let chain = &chain[..=chain.iter().position(|stored| stored.number == number - stride)?];
+    let stride = STRIDES
+        .into_iter()
+        .find(|stride| number % stride == 0)
+        .unwrap_or(1);
+    let chain = &chain[..=chain
+        .iter()
+        .position(|stored| stored.number == number - stride)?];
     let delta = delta::between(&restore(chain)?, state);
     let earlier_bytes: usize = chain.iter().map(|stored| stored.delta.len()).sum();
     let is_worthwhile = delta.len() < state.len() && earlier_bytes + delta.len() <= 2 * state.len();
-    is_worthwhile.then(|| StoredState { task, number, base: chain.last().map(|base| base.task), delta })
+    is_worthwhile.then(|| StoredState {
+        task,
+        number,
+        base: chain.last().map(|base| base.task),
+        delta,
+    })
 }

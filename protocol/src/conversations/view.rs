@@ -58,7 +58,10 @@ pub struct Folded {
 impl Folded {
     #[must_use]
     pub fn of_ended(fold: Fold, task: &Task) -> Self {
-        Self { last_seq: fold.last_seq, parts: Json::of(&fold.into_ended(task.output.as_ref())) }
+        Self {
+            last_seq: fold.last_seq,
+            parts: Json::of(&fold.into_ended(task.output.as_ref())),
+        }
     }
 }
 
@@ -100,7 +103,12 @@ impl TurnView {
     /// The view of a turn without its parts.
     #[must_use]
     pub fn of(task: &Task, siblings: Vec<TaskId>) -> Self {
-        let TurnInput { message, options, context, .. } = TurnInput::of_task(task);
+        let TurnInput {
+            message,
+            options,
+            context,
+            ..
+        } = TurnInput::of_task(task);
         Self {
             id: task.id,
             conversation_id: task.turn_of(),
@@ -122,20 +130,39 @@ impl TurnView {
 
     #[must_use]
     pub fn with_parts(self, Folded { parts, last_seq }: Folded) -> Self {
-        Self { parts: Some(parts), last_seq, ..self }
+        Self {
+            parts: Some(parts),
+            last_seq,
+            ..self
+        }
     }
 
     /// The turn as it was at an earlier change.
     #[must_use]
     pub fn as_of(self, change: TurnChange) -> Self {
         let error = self.error.filter(|_| change.status.is_final());
-        Self { status: change.status, questions: change.questions, error, ..self }
+        Self {
+            status: change.status,
+            questions: change.questions,
+            error,
+            ..self
+        }
     }
 
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let documents = [&self.message, &self.options, &self.context, &self.parts, &self.error];
-        documents.into_iter().flatten().map(|document| document.as_bytes().len()).sum()
+        let documents = [
+            &self.message,
+            &self.options,
+            &self.context,
+            &self.parts,
+            &self.error,
+        ];
+        documents
+            .into_iter()
+            .flatten()
+            .map(|document| document.as_bytes().len())
+            .sum()
     }
 }
 
@@ -171,7 +198,12 @@ impl TurnChange {
             status: task.status,
             questions: task.questions().cloned().collect(),
         };
-        job.as_created.as_deref().into_iter().chain(changed).map(change).collect()
+        job.as_created
+            .as_deref()
+            .into_iter()
+            .chain(changed)
+            .map(change)
+            .collect()
     }
 }
 

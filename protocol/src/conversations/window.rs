@@ -39,7 +39,9 @@ pub fn system_messages(context: &Json) -> Option<Json> {
     }
     let mut messages: Vec<Json> = context.parse().ok()?;
     messages.retain(|message| {
-        message.parse().is_ok_and(|Message { role }| role == "system" || role == "developer")
+        message
+            .parse()
+            .is_ok_and(|Message { role }| role == "system" || role == "developer")
     });
     (!messages.is_empty()).then(|| Json::of(&messages))
 }

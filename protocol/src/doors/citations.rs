@@ -17,7 +17,10 @@ pub(super) fn citations_in(part: &Part) -> Vec<Object> {
             .filter_map(|annotation| url_citation(&annotation.object(URL_CITATION)))
             .collect();
     }
-    let event = RESPONSES.event(part).or_else(|| AI_SDK.event(part)).unwrap_or_default();
+    let event = RESPONSES
+        .event(part)
+        .or_else(|| AI_SDK.event(part))
+        .unwrap_or_default();
     let citation = match &*event.kind() {
         URL_CITATION | "source-url" => url_citation(&event),
         "file_citation" | "container_file_citation" | "file_path" => Some(event.clone()),
@@ -29,9 +32,12 @@ pub(super) fn citations_in(part: &Part) -> Vec<Object> {
 /// Strict clients require a title and both indexes.
 fn url_citation(source: &Object) -> Option<Object> {
     let url = source.string("url")?;
-    let defaults =
-        object! { "type": URL_CITATION, "url": url, "title": url, "start_index": 0, "end_index": 0 };
-    Some(source.only(&["title", "start_index", "end_index"]).or(defaults))
+    let defaults = object! { "type": URL_CITATION, "url": url, "title": url, "start_index": 0, "end_index": 0 };
+    Some(
+        source
+            .only(&["title", "start_index", "end_index"])
+            .or(defaults),
+    )
 }
 
 /// Moves a citation's indexes, for a message in which `chars` characters precede the cited text.

@@ -18,13 +18,16 @@ impl Protocol {
     /// The `options` or `extra` with these fields, if there are any.
     #[must_use]
     pub fn wrap(self, fields: Object) -> Option<Json> {
-        fields.unless_empty().map(|fields| Json::of(&Object::default().with(self.0, &fields)))
+        fields
+            .unless_empty()
+            .map(|fields| Json::of(&Object::default().with(self.0, &fields)))
     }
 
     /// A turn's options with new fields for this protocol. `None` if that changes nothing.
     #[must_use]
     pub fn replace_in(self, options: Option<&Json>, fields: &Object) -> Option<Json> {
-        (self.fields_in(options) != *fields).then(|| Json::of(&Object::of(options).with(self.0, fields)))
+        (self.fields_in(options) != *fields)
+            .then(|| Json::of(&Object::of(options).with(self.0, fields)))
     }
 
     pub(super) fn extra(self, part: &Part) -> Object {
@@ -36,7 +39,9 @@ impl Protocol {
     }
 
     pub(super) fn raw(self, event: &Object) -> Part {
-        Part::new(PartKind::Raw).with("protocol", self.0).with("event", event)
+        Part::new(PartKind::Raw)
+            .with("protocol", self.0)
+            .with("event", event)
     }
 
     /// The event of a `raw` part of this protocol.

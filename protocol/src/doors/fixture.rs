@@ -93,7 +93,9 @@ pub fn completed() -> Ending {
 }
 
 pub fn failed() -> Ending {
-    Ending::failed(Json::of(&json!({ "type": "broken", "message": "It broke." })))
+    Ending::failed(Json::of(
+        &json!({ "type": "broken", "message": "It broke." }),
+    ))
 }
 
 /// A queued task for the capability `code`, which shows these open questions.
@@ -106,7 +108,8 @@ pub fn task_asking(questions: Value) -> Task {
     let questions: Vec<Question> = parsed(questions);
     if !questions.is_empty() {
         let ask = Signal::Ask(questions, Timestamp::from_unix_ms(60_000));
-        job.apply(&Event::Signal(ask), Timestamp::default(), 0).unwrap();
+        job.apply(&Event::Signal(ask), Timestamp::default(), 0)
+            .unwrap();
     }
     job.task().unwrap().clone()
 }
@@ -133,7 +136,11 @@ pub fn worker_input(request: &TurnRequest) -> Value {
 pub fn chunks_of(outputs: &[Value]) -> Vec<Chunk> {
     let mut log = StreamLog::default();
     let mut chunks = Vec::new();
-    let mut claim = ChunkClaim { attempt: 1, resume: false, is_last: false };
+    let mut claim = ChunkClaim {
+        attempt: 1,
+        resume: false,
+        is_last: false,
+    };
     for output in outputs {
         let mut new = NewChunk::empty();
         match output {
@@ -169,7 +176,12 @@ pub fn output_of(outputs: &[Value], ending: Option<&Ending>) -> Output {
 }
 
 /// The events of a client that joins after `missed` chunks, or after the end if the task has fewer.
-pub fn join(encoder: impl Encoder, outputs: &[Value], ending: Option<&Ending>, missed: usize) -> Vec<Value> {
+pub fn join(
+    encoder: impl Encoder,
+    outputs: &[Value],
+    ending: Option<&Ending>,
+    missed: usize,
+) -> Vec<Value> {
     let chunks = chunks_of(outputs);
     let (past, future) = chunks.split_at(missed.min(chunks.len()));
     let output = output_after(past, ending.filter(|_| missed > chunks.len()));
@@ -203,7 +215,10 @@ pub fn string(value: &Value) -> &str {
 /// A turn whose message is one text.
 pub fn turn(id: &str, message: &str, output: Value) -> Turn {
     let turn = parsed(json!({ "id": id, "message": { "parts": [text(message)] } }));
-    Turn { parts: parts(output), ..turn }
+    Turn {
+        parts: parts(output),
+        ..turn
+    }
 }
 
 /// A backend's task at its first attempt.
@@ -225,13 +240,23 @@ pub fn claimed_after(output: Value) -> Claimed {
 
 /// Server-sent events. A string is sent as it is.
 pub fn sse(events: &[Value]) -> String {
-    let data = |event: &Value| event.as_str().map_or_else(|| event.to_string(), str::to_owned);
-    events.iter().map(|event| format!("data: {}\n\n", data(event))).collect()
+    let data = |event: &Value| {
+        event
+            .as_str()
+            .map_or_else(|| event.to_string(), str::to_owned)
+    };
+    events
+        .iter()
+        .map(|event| format!("data: {}\n\n", data(event)))
+        .collect()
 }
 
 /// The bytes that a door sends for a task that completes after these outputs.
 pub fn response_of<E: Encoder>(encoder: E, outputs: &[Value]) -> Vec<u8> {
-    encode::<E>(&parsed::<Vec<Object>>(follow(encoder, outputs, Some(&completed()))), true)
+    encode::<E>(
+        &parsed::<Vec<Object>>(follow(encoder, outputs, Some(&completed()))),
+        true,
+    )
 }
 
 /// What the relay makes of a response.
@@ -243,14 +268,24 @@ pub struct Decoded {
 }
 
 impl Decoded {
-    pub fn of_pieces<'a>((_, decoder): Exchange, pieces: impl IntoIterator<Item = &'a [u8]>) -> Self {
+    pub fn of_pieces<'a>(
+        (_, decoder): Exchange,
+        pieces: impl IntoIterator<Item = &'a [u8]>,
+    ) -> Self {
         let mut reader = ResponseReader::new(decoder);
         let mut deltas = Vec::new();
-        let outcome = pieces.into_iter().find_map(|piece| reader.push(piece, &mut deltas));
+        let outcome = pieces
+            .into_iter()
+            .find_map(|piece| reader.push(piece, &mut deltas));
         let outcome = outcome.unwrap_or_else(|| reader.end(&mut deltas));
-        let mut parts = output_of(&parsed::<Vec<Value>>(deltas), None).parts().to_vec();
+        let mut parts = output_of(&parsed::<Vec<Value>>(deltas), None)
+            .parts()
+            .to_vec();
         parts.iter_mut().for_each(|part| part.seq = None);
-        Self { parts: parsed(parts), outcome }
+        Self {
+            parts: parsed(parts),
+            outcome,
+        }
     }
 
     pub fn of(exchange: Exchange, events: &[Value]) -> Self {
@@ -259,14 +294,18 @@ impl Decoded {
 
     #[track_caller]
     pub fn questions(&self) -> Vec<Value> {
-        let Outcome::Asking(questions) = &self.outcome else { panic!("asks nothing: {:?}", self.outcome) };
+        let Outcome::Asking(questions) = &self.outcome else {
+            panic!("asks nothing: {:?}", self.outcome)
+        };
         parsed(questions)
     }
 
     /// The fields of `task.fail`.
     #[track_caller]
     pub fn failure(&self) -> Value {
-        let Outcome::Failed(failure) = &self.outcome else { panic!("did not fail: {:?}", self.outcome) };
+        let Outcome::Failed(failure) = &self.outcome else {
+            panic!("did not fail: {:?}", self.outcome)
+        };
         value(failure.fields())
     }
 }
@@ -295,7 +334,9 @@ impl Transcript {
                 "text" => all.text += field("text"),
                 "reasoning" => all.reasoning += field("text"),
                 "tool_call" => all.add_arguments(field("id"), field("arguments")),
-                "tool_result" => all.results.push((field("call").into(), field("output").into())),
+                "tool_result" => all
+                    .results
+                    .push((field("call").into(), field("output").into())),
                 "step" => kept = all.clone(),
                 _ => {}
             }

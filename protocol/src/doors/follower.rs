@@ -96,18 +96,28 @@ impl Output {
 
     #[must_use]
     pub const fn ending(&self) -> Option<&Ending> {
-        if let Self::Ended(_, ending) = self { Some(ending) } else { None }
+        if let Self::Ended(_, ending) = self {
+            Some(ending)
+        } else {
+            None
+        }
     }
 
     #[must_use]
     pub fn questions(&self) -> Vec<Question> {
-        if let Self::Open(fold) = self { open_questions(fold.parts()) } else { Vec::new() }
+        if let Self::Open(fold) = self {
+            open_questions(fold.parts())
+        } else {
+            Vec::new()
+        }
     }
 }
 
 /// The `type` and the message of a task's error.
 pub(super) fn failure(ending: &Ending) -> (String, String) {
-    let kind = Object::of(Some(&ending.document)).string("type").unwrap_or_else(|| "failed".into());
+    let kind = Object::of(Some(&ending.document))
+        .string("type")
+        .unwrap_or_else(|| "failed".into());
     let message = error_reason(&ending.document).unwrap_or_else(|| kind.clone());
     (kind, message)
 }
@@ -129,14 +139,24 @@ pub struct Follower<E> {
 impl<E: Encoder> Follower<E> {
     pub fn new(mut encoder: E, output: Output, answered: Vec<String>) -> Self {
         let mut events = Vec::new();
-        let is_all = output.ending().is_some() || answered.is_empty() && !output.questions().is_empty();
+        let is_all =
+            output.ending().is_some() || answered.is_empty() && !output.questions().is_empty();
         encoder.begin(output.parts(), is_all, &mut events);
         let mut flow = Flow::Continue;
         if let Output::Ended(parts, ending) = &output {
             encoder.end(parts, ending, &mut events);
             flow = Flow::End;
         }
-        Self { encoder, output, answered, grown: None, may_wait: true, is_waiting: false, events, flow }
+        Self {
+            encoder,
+            output,
+            answered,
+            grown: None,
+            may_wait: true,
+            is_waiting: false,
+            events,
+            flow,
+        }
     }
 
     /// The seq after which the follower needs chunks; `None` once the response is complete.
@@ -151,7 +171,11 @@ impl<E: Encoder> Follower<E> {
     /// About the memory that the follower holds while the task is open.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        if let Output::Open(fold) = &self.output { fold.bytes + fold.parts().len() * PART_BYTES } else { 0 }
+        if let Output::Open(fold) = &self.output {
+            fold.bytes + fold.parts().len() * PART_BYTES
+        } else {
+            0
+        }
     }
 
     pub fn chunk(&mut self, chunk: &Chunk) {
@@ -163,7 +187,9 @@ impl<E: Encoder> Follower<E> {
         if Header::of(&chunk.body).restart.is_some() {
             self.restart();
         }
-        let (Output::Open(fold), Flow::Continue) = (&mut self.output, self.flow) else { return };
+        let (Output::Open(fold), Flow::Continue) = (&mut self.output, self.flow) else {
+            return;
+        };
         match fold.append(chunk) {
             Some(Added::At(place)) => {
                 show(&mut fold.parts_mut()[place]);
@@ -194,32 +220,42 @@ impl<E: Encoder> Follower<E> {
         self.show_grown();
         if let (Output::Open(fold), Flow::Continue) = (&mut self.output, self.flow) {
             let discarded = fold.restart();
-            self.flow = self.encoder.restart(fold.parts(), &discarded, &mut self.events);
+            self.flow = self
+                .encoder
+                .restart(fold.parts(), &discarded, &mut self.events);
         }
     }
 
     fn wait(&mut self, questions: &[Question]) {
-        self.flow = self.encoder.wait(self.output.parts(), questions, &mut self.events);
+        self.flow = self
+            .encoder
+            .wait(self.output.parts(), questions, &mut self.events);
         self.is_waiting = self.flow == Flow::End;
     }
 
     fn show_grown(&mut self) {
         if let Some(place) = self.grown.take() {
-            self.encoder.part(&self.output.parts()[place], &mut self.events);
+            self.encoder
+                .part(&self.output.parts()[place], &mut self.events);
         }
     }
 
     pub fn end(&mut self, ending: &Ending) {
         self.show_grown();
-        let (Output::Open(fold), Flow::Continue) = (&mut self.output, self.flow) else { return };
+        let (Output::Open(fold), Flow::Continue) = (&mut self.output, self.flow) else {
+            return;
+        };
         let replaced = fold.take_replaced();
         if !replaced.is_empty() {
-            self.encoder.take_back_replaced(fold.parts(), &replaced, &mut self.events);
+            self.encoder
+                .take_back_replaced(fold.parts(), &replaced, &mut self.events);
         }
         let shown = fold.parts().len();
         self.output = Output::ended(std::mem::take(fold), ending.clone());
         let parts = self.output.parts();
-        parts[shown..].iter().for_each(|part| self.encoder.part(part, &mut self.events));
+        parts[shown..]
+            .iter()
+            .for_each(|part| self.encoder.part(part, &mut self.events));
         self.encoder.end(parts, ending, &mut self.events);
         self.flow = Flow::End;
     }

@@ -16,11 +16,24 @@ pub fn is_chat_of(task: &Task, user: &str) -> bool {
 /// The task as an end user sees it. A forwarded request's options are shown too, because the page has sent them.
 #[must_use]
 pub fn shown_task(task: Task) -> Task {
-    let options = task.has_forwarded_options().then(|| TurnInput::of_task(&task).options).flatten();
+    let options = task
+        .has_forwarded_options()
+        .then(|| TurnInput::of_task(&task).options)
+        .flatten();
     let shown = without_backend_fields(task);
     let Some(options) = options else { return shown };
     // A backend usually adds its system prompt to the request that it forwards.
-    let public: Object = RESPONSES.fields_in(Some(&options)).filter(|name| name != "instructions");
-    let options = RESPONSES.replace_in(Some(&options), &public).or(Some(options));
-    Task { input: Json::of(&TurnInput { options, ..TurnInput::of_task(&shown) }), ..shown }
+    let public: Object = RESPONSES
+        .fields_in(Some(&options))
+        .filter(|name| name != "instructions");
+    let options = RESPONSES
+        .replace_in(Some(&options), &public)
+        .or(Some(options));
+    Task {
+        input: Json::of(&TurnInput {
+            options,
+            ..TurnInput::of_task(&shown)
+        }),
+        ..shown
+    }
 }

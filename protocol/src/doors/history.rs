@@ -21,8 +21,16 @@ use crate::tasks::record::{Task, TaskStatus};
 const SEARCHED_MAX: usize = 200;
 
 /// The fields that a message's `extra` cannot set, since they would add to the history.
-const OF_MESSAGE: &[&str] =
-    &["id", "role", "parts", "content", "toolCalls", "toolCallId", "toolInvocations", "functionCall"];
+const OF_MESSAGE: &[&str] = &[
+    "id",
+    "role",
+    "parts",
+    "content",
+    "toolCalls",
+    "toolCallId",
+    "toolInvocations",
+    "functionCall",
+];
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -52,7 +60,11 @@ impl Message {
     }
 
     pub(super) fn turn(&self, options: Option<Json>, context: &[Self]) -> TurnRequest {
-        TurnRequest::of_message(Json::of(self), options, (!context.is_empty()).then(|| Json::of(context)))
+        TurnRequest::of_message(
+            Json::of(self),
+            options,
+            (!context.is_empty()).then(|| Json::of(context)),
+        )
     }
 }
 
@@ -61,9 +73,12 @@ pub(super) fn join_results(messages: Vec<Message>) -> Vec<Message> {
     let mut joined: Vec<Message> = Vec::new();
     for message in messages {
         match joined.last_mut() {
-            Some(last) if message.role == "tool" && last.role == "assistant" => {
-                last.parts.extend(message.parts.into_iter().filter(|part| part.kind == PartKind::ToolResult))
-            }
+            Some(last) if message.role == "tool" && last.role == "assistant" => last.parts.extend(
+                message
+                    .parts
+                    .into_iter()
+                    .filter(|part| part.kind == PartKind::ToolResult),
+            ),
             _ => joined.push(message),
         }
     }
@@ -88,10 +103,16 @@ impl From<TurnView> for Turn {
         Self {
             id: view.id,
             status: Some(view.status),
-            message: view.message.filter(|_| !view.is_instruction).and_then(|message| message.parse().ok()),
+            message: view
+                .message
+                .filter(|_| !view.is_instruction)
+                .and_then(|message| message.parse().ok()),
             context: view.context.and_then(|context| context.parse().ok()),
             options: view.options,
-            parts: view.parts.and_then(|parts| parts.parse().ok()).unwrap_or_default(),
+            parts: view
+                .parts
+                .and_then(|parts| parts.parse().ok())
+                .unwrap_or_default(),
         }
     }
 }
@@ -105,8 +126,14 @@ impl Turn {
 
     /// The `file` parts of its output, its message and its context, in that order.
     pub fn file_parts(&mut self) -> Vec<&mut Part> {
-        let messages = self.message.iter_mut().chain(self.context.iter_mut().flatten().rev());
-        let parts = self.parts.iter_mut().chain(messages.flat_map(|message| &mut message.parts));
+        let messages = self
+            .message
+            .iter_mut()
+            .chain(self.context.iter_mut().flatten().rev());
+        let parts = self
+            .parts
+            .iter_mut()
+            .chain(messages.flat_map(|message| &mut message.parts));
         parts.filter(|part| part.kind == PartKind::File).collect()
     }
 
@@ -114,20 +141,36 @@ impl Turn {
     pub fn into_messages(mut self) -> impl Iterator<Item = Message> {
         take_replaced(&mut self.parts);
         let task = self.id;
-        let context = self.context.into_iter().flatten().enumerate().map(|(place, message)| Message {
-            id: message.id.or_else(|| Some(format!("context-{place}"))),
-            ..message
-        });
+        let context = self
+            .context
+            .into_iter()
+            .flatten()
+            .enumerate()
+            .map(|(place, message)| Message {
+                id: message.id.or_else(|| Some(format!("context-{place}"))),
+                ..message
+            });
         let sent = self.message.map(|message| Message {
             id: message.id.or_else(|| Some(format!("{task}-0"))),
             role: "user".into(),
             ..message
         });
         let id = Some(task.to_string());
-        let output =
-            Message { id, role: "assistant".into(), parts: self.parts, extra: None, task: Some(task) };
-        let all = context.chain(sent).chain([output]).filter(|message| !message.parts.is_empty());
-        all.map(|message| Message { parts: numbered(message.parts), ..message })
+        let output = Message {
+            id,
+            role: "assistant".into(),
+            parts: self.parts,
+            extra: None,
+            task: Some(task),
+        };
+        let all = context
+            .chain(sent)
+            .chain([output])
+            .filter(|message| !message.parts.is_empty());
+        all.map(|message| Message {
+            parts: numbered(message.parts),
+            ..message
+        })
     }
 }
 
@@ -156,8 +199,13 @@ pub(super) fn text_or_data(part: &Part) -> Option<String> {
 }
 
 pub(super) fn file_part(url: &str, media_type: Option<String>, name: Option<String>) -> Part {
-    let media_type = media_type.or_else(|| inline_type(url)).unwrap_or_else(|| UNKNOWN_TYPE.into());
-    Part::new(PartKind::File).with("url", url).with("media_type", &media_type).with_some("name", name)
+    let media_type = media_type
+        .or_else(|| inline_type(url))
+        .unwrap_or_else(|| UNKNOWN_TYPE.into());
+    Part::new(PartKind::File)
+        .with("url", url)
+        .with("media_type", &media_type)
+        .with_some("name", name)
 }
 
 /// The media type of a file that was sent inline, also if that was stored as the request arrived.
@@ -169,7 +217,9 @@ pub(super) fn inline_type(url: &str) -> Option<String> {
 }
 
 pub(super) fn data_part(name: &str, data: &(impl Serialize + ?Sized)) -> Part {
-    Part::new(PartKind::Data).with("name", name).with("data", data)
+    Part::new(PartKind::Data)
+        .with("name", name)
+        .with("data", data)
 }
 
 /// The media type and the content of a `data:` URL.
@@ -204,9 +254,22 @@ impl LastMessage {
         read: fn(&Object) -> Result<Message, Refusal>,
     ) -> Result<Self, Refusal> {
         let last = sent.pop().unwrap_or_default();
-        let request = read(&last).map_err(|refusal| in_message(refusal, sent.len()))?.turn(options, &[]);
-        let earlier = sent.iter().rev().filter_map(turn_name).take(SEARCHED_MAX).collect();
-        Ok(Self { request, same: turn_name(&last), earlier, sent, read })
+        let request = read(&last)
+            .map_err(|refusal| in_message(refusal, sent.len()))?
+            .turn(options, &[]);
+        let earlier = sent
+            .iter()
+            .rev()
+            .filter_map(turn_name)
+            .take(SEARCHED_MAX)
+            .collect();
+        Ok(Self {
+            request,
+            same: turn_name(&last),
+            earlier,
+            sent,
+            read,
+        })
     }
 
     /// The earlier messages as the context of a turn that has no previous turn.
@@ -243,14 +306,20 @@ pub(super) fn turn_name(message: &Object) -> Option<TurnName> {
 /// Reads a call in OpenAI's form, which AG-UI shares.
 pub(super) fn call_part(call: &Object) -> Part {
     let function = call.object("function");
-    let part =
-        Part::new(PartKind::ToolCall).with("id", &call.text("id")).with("name", &function.text("name"));
-    part.with("done", &true).with_text(function.get("arguments").map(as_text).unwrap_or_default())
+    let part = Part::new(PartKind::ToolCall)
+        .with("id", &call.text("id"))
+        .with("name", &function.text("name"));
+    part.with("done", &true)
+        .with_text(function.get("arguments").map(as_text).unwrap_or_default())
 }
 
 /// A call's arguments for a model. Providers refuse arguments that a stop has cut short, so those become `{}`.
 pub(super) fn whole_arguments(arguments: &str) -> &str {
-    if serde_json::from_str::<serde::de::IgnoredAny>(arguments).is_ok() { arguments } else { "{}" }
+    if serde_json::from_str::<serde::de::IgnoredAny>(arguments).is_ok() {
+        arguments
+    } else {
+        "{}"
+    }
 }
 
 /// Whether a model has written a call's arguments to their end. A call may have none.

@@ -31,8 +31,13 @@ pub type IsForm = fn(&Json) -> bool;
 
 /// A target with `_` for each character other than an ASCII letter, a digit or one of `kept`.
 fn spelt(target: &str, kept: &str) -> String {
-    let allowed =
-        |letter: char| if letter.is_ascii_alphanumeric() || kept.contains(letter) { letter } else { '_' };
+    let allowed = |letter: char| {
+        if letter.is_ascii_alphanumeric() || kept.contains(letter) {
+            letter
+        } else {
+            '_'
+        }
+    };
     target.chars().map(allowed).take(NAME_CHARS_MAX).collect()
 }
 
@@ -46,8 +51,12 @@ pub fn tool_name(target: &str) -> String {
 /// the others end in a hash of their target, whatever their order.
 fn named(targets: &[String]) -> Vec<(String, &str)> {
     let mut seen = HashSet::new();
-    let distinct = targets.iter().map(String::as_str).filter(|target| seen.insert(*target));
-    let mut named: Vec<(String, &str)> = distinct.map(|target| (tool_name(target), target)).collect();
+    let distinct = targets
+        .iter()
+        .map(String::as_str)
+        .filter(|target| seen.insert(*target));
+    let mut named: Vec<(String, &str)> =
+        distinct.map(|target| (tool_name(target), target)).collect();
     let mut uses = HashMap::<String, usize>::new();
     for (name, _) in &named {
         *uses.entry(name.clone()).or_default() += 1;
@@ -65,15 +74,26 @@ fn named(targets: &[String]) -> Vec<(String, &str)> {
 /// The target of a tool, by its listed name or by the one that earlier releases listed, which kept dots.
 #[must_use]
 pub fn target_of<'a>(targets: &'a [String], name: &str) -> Option<&'a str> {
-    let listed = named(targets).into_iter().find(|(listed, _)| listed == name).map(|(_, target)| target);
-    listed.or_else(|| targets.iter().map(String::as_str).find(|target| spelt(target, "-.") == name))
+    let listed = named(targets)
+        .into_iter()
+        .find(|(listed, _)| listed == name)
+        .map(|(_, target)| target);
+    listed.or_else(|| {
+        targets
+            .iter()
+            .map(String::as_str)
+            .find(|target| spelt(target, "-.") == name)
+    })
 }
 
 /// `schemas` has the inputs' schemas by target.
 #[must_use]
 pub fn tools(targets: &[String], schemas: &BTreeMap<&str, Json>) -> Vec<Object> {
     let typed = |target| schemas.get(target).map(TypedInput::of);
-    named(targets).iter().map(|(name, target)| tool(name, target, typed(*target))).collect()
+    named(targets)
+        .iter()
+        .map(|(name, target)| tool(name, target, typed(*target)))
+        .collect()
 }
 
 fn tool(name: &str, target: &str, typed: Option<TypedInput>) -> Object {
@@ -88,10 +108,17 @@ fn tool(name: &str, target: &str, typed: Option<TypedInput>) -> Object {
         "task_id": string("Only if an earlier result has asked for it: waits for that task again."),
     };
     let mut description = format!("Gives work to the agent \"{target}\" and returns its answer.");
-    description.extend(typed.as_ref().and_then(TypedInput::description).map(|more| format!(" {more}")));
+    description.extend(
+        typed
+            .as_ref()
+            .and_then(TypedInput::description)
+            .map(|more| format!(" {more}")),
+    );
     let schema = match typed {
         Some(typed) => typed.schema_with(properties),
-        None => object! { "type": "object", "properties": properties, "additionalProperties": true },
+        None => {
+            object! { "type": "object", "properties": properties, "additionalProperties": true }
+        }
     };
     object! { "name": name, "description": description, "inputSchema": schema }
 }
@@ -106,7 +133,10 @@ pub struct Arguments {
 impl Arguments {
     pub fn read(sent: &Object) -> Result<Self, Refusal> {
         // Models fill in the arguments that they do not need.
-        let given = |name| sent.optional::<String>(name).map(|text| text.filter(|text| !text.is_empty()));
+        let given = |name| {
+            sent.optional::<String>(name)
+                .map(|text| text.filter(|text| !text.is_empty()))
+        };
         let others = sent.filter(|name| !["text", "conversation", "task_id"].contains(&name));
         Ok(Self {
             text: given("text")?,
@@ -118,10 +148,20 @@ impl Arguments {
 
     #[must_use]
     pub fn turn(&self) -> TurnRequest {
-        let others =
-            (self.text.is_none() || !self.others.is_empty()).then(|| data_part("arguments", &self.others));
-        let parts = self.text.clone().map(Part::of_text).into_iter().chain(others).collect();
-        Message { parts, ..Message::default() }.turn(None, &[])
+        let others = (self.text.is_none() || !self.others.is_empty())
+            .then(|| data_part("arguments", &self.others));
+        let parts = self
+            .text
+            .clone()
+            .map(Part::of_text)
+            .into_iter()
+            .chain(others)
+            .collect();
+        Message {
+            parts,
+            ..Message::default()
+        }
+        .turn(None, &[])
     }
 }
 
@@ -129,18 +169,29 @@ impl Arguments {
 #[must_use]
 pub fn typed_turn(sent: &Object, schema: &Json) -> TurnRequest {
     let parts = vec![data_part("input", &TypedInput::of(schema).input_in(sent))];
-    Message { parts, ..Message::default() }.turn(None, &[])
+    Message {
+        parts,
+        ..Message::default()
+    }
+    .turn(None, &[])
 }
 
 fn text_result(text: &str, is_error: bool, files: impl IntoIterator<Item = Object>) -> Object {
-    let content: Vec<Object> = [object! { "type": "text", "text": text }].into_iter().chain(files).collect();
+    let content: Vec<Object> = [object! { "type": "text", "text": text }]
+        .into_iter()
+        .chain(files)
+        .collect();
     object! { "resultType": "complete", "content": content, "isError": is_error }
 }
 
 /// A refusal as a tool's result, since a model does not see JSON-RPC errors.
 #[must_use]
 pub fn refused_call(refusal: &Refusal) -> Object {
-    text_result(&format!("{}: {}", refusal.code.reason(), refusal.sentence()), true, [])
+    text_result(
+        &format!("{}: {}", refusal.code.reason(), refusal.sentence()),
+        true,
+        [],
+    )
 }
 
 /// The result of a call whose node cannot wait any longer.
@@ -156,7 +207,9 @@ pub fn interrupted_call(task: TaskId) -> Object {
 }
 
 fn file(part: &Part) -> Option<Object> {
-    let url = part.string("url").filter(|_| part.kind == PartKind::File && part.is_own())?;
+    let url = part
+        .string("url")
+        .filter(|_| part.kind == PartKind::File && part.is_own())?;
     let media_type = part.string("media_type")?;
     let name = part.string("name").unwrap_or_else(|| "file".into());
     Some(match (base64_in(&url), media_type.split('/').next()?) {
@@ -181,8 +234,9 @@ pub fn result(task: TaskId, output: &Output) -> Object {
             return text_result(&failure(ending).1, true, []);
         }
         (Some(_), _) => {
-            let is_output =
-                |part: &Part| part.kind == PartKind::Data && part.string("name").as_deref() == Some("output");
+            let is_output = |part: &Part| {
+                part.kind == PartKind::Data && part.string("name").as_deref() == Some("output")
+            };
             let text: String = output
                 .parts()
                 .iter()
@@ -193,9 +247,20 @@ pub fn result(task: TaskId, output: &Output) -> Object {
         }
         (None, None) => format!("The task is still running. {again} and no text to wait for it."),
         (None, Some(first)) => {
-            let which = if open.len() > 1 { " to the first question" } else { "" };
-            let hint = if first.kind == QuestionKind::Approval { " Only \"yes\" approves." } else { "" };
-            format!("{}\n\n{again} and the answer{which} as text.{hint}", prompts(&open, output.parts()))
+            let which = if open.len() > 1 {
+                " to the first question"
+            } else {
+                ""
+            };
+            let hint = if first.kind == QuestionKind::Approval {
+                " Only \"yes\" approves."
+            } else {
+                ""
+            };
+            format!(
+                "{}\n\n{again} and the answer{which} as text.{hint}",
+                prompts(&open, output.parts())
+            )
         }
     };
     text_result(&text, false, [])
@@ -234,8 +299,10 @@ fn elicitation(question: &Question, parts: &[Part], is_form: IsForm) -> Object {
         Form::Consent => Json::of(&object! { "type": "object", "properties": Object::default() }),
         Form::Fields(schema) | Form::Value(schema) => schema,
         Form::Text => {
-            let description =
-                question.schema.as_ref().map(|schema| format!("JSON that fits {}", schema.as_str()));
+            let description = question
+                .schema
+                .as_ref()
+                .map(|schema| format!("JSON that fits {}", schema.as_str()));
             with_answer(&object! { "type": "string", "description": description })
         }
     };
@@ -245,7 +312,11 @@ fn elicitation(question: &Question, parts: &[Part], is_form: IsForm) -> Object {
 }
 
 /// The answer in the result of a question's elicitation.
-pub fn elicited(question: &Question, response: &Object, is_form: IsForm) -> Result<Answer, Refusal> {
+pub fn elicited(
+    question: &Question,
+    response: &Object,
+    is_form: IsForm,
+) -> Result<Answer, Refusal> {
     let action: String = response.required("action")?;
     let content = response.object("content");
     Ok(match (Form::of(question, is_form), content.get("answer")) {
@@ -260,16 +331,23 @@ pub fn elicited(question: &Question, response: &Object, is_form: IsForm) -> Resu
 /// The fields that every state of a task has.
 #[must_use]
 pub fn task_head(task: &Task) -> Object {
-    let status = if task.questions().next().is_some() { "input_required" } else { "working" };
+    let status = if task.questions().next().is_some() {
+        "input_required"
+    } else {
+        "working"
+    };
     let head = object! { "taskId": task.id, "status": status, "createdAt": task.created_at, "lastUpdatedAt": task.updated_at };
-    head.with_nullable("ttlMs", None).with("pollIntervalMs", &POLL_INTERVAL_MS)
+    head.with_nullable("ttlMs", None)
+        .with("pollIntervalMs", &POLL_INTERVAL_MS)
 }
 
 /// Whether [`task`] needs the output: for the result, or to name the call that a question is about.
 #[must_use]
 pub fn needs_output(task: &Task) -> bool {
     task.status.is_final()
-        || task.questions().any(|question| question.prompt.is_none() && question.call.is_some())
+        || task
+            .questions()
+            .any(|question| question.prompt.is_none() && question.call.is_some())
 }
 
 /// The result of `tasks/get`.
@@ -277,18 +355,27 @@ pub fn needs_output(task: &Task) -> bool {
 pub fn task(task: &Task, output: &Output, respondent: Respondent, is_form: IsForm) -> Object {
     let state = match output.ending() {
         Some(ending) if ending.status == TaskStatus::Cancelled => object! { "status": "cancelled" },
-        Some(ending) if task.queue.as_ref().is_some_and(|record| record.is_dead_letter) => {
+        Some(ending)
+            if task
+                .queue
+                .as_ref()
+                .is_some_and(|record| record.is_dead_letter) =>
+        {
             let (kind, message) = failure(ending);
-            let error =
-                object! { "code": INTERNAL_ERROR, "message": message, "data": object! { "reason": kind } };
+            let error = object! { "code": INTERNAL_ERROR, "message": message, "data": object! { "reason": kind } };
             object! { "status": "failed", "statusMessage": message, "error": error }
         }
         Some(_) => object! { "status": "completed", "result": result(task.id, output) },
         None => {
-            let own = task.questions().filter(|question| question.admits(respondent));
+            let own = task
+                .questions()
+                .filter(|question| question.admits(respondent));
             match own
                 .fold(Object::default(), |all, question| {
-                    all.with(&question.id, &elicitation(question, output.parts(), is_form))
+                    all.with(
+                        &question.id,
+                        &elicitation(question, output.parts(), is_form),
+                    )
                 })
                 .unless_empty()
             {

@@ -66,11 +66,14 @@ impl Object {
     pub fn read(bytes: &[u8], depth_max: usize) -> Result<Self, Refusal> {
         let malformed = |message: String| Refusal::saying(ErrorCode::MalformedRequest, message);
         if deeper_than(bytes, depth_max) {
-            return Err(malformed(format!("the JSON is nested more than {depth_max} levels deep")));
+            return Err(malformed(format!(
+                "the JSON is nested more than {depth_max} levels deep"
+            )));
         }
-        let json: Json =
-            serde_json::from_slice(bytes).map_err(|error| malformed(format!("not valid JSON: {error}")))?;
-        json.parse().map_err(|_| Refusal::invalid("expected a JSON object"))
+        let json: Json = serde_json::from_slice(bytes)
+            .map_err(|error| malformed(format!("not valid JSON: {error}")))?;
+        json.parse()
+            .map_err(|_| Refusal::invalid("expected a JSON object"))
     }
 
     /// Empty for anything but an object.
@@ -119,7 +122,10 @@ impl Object {
     #[must_use]
     pub fn text(&self, name: &str) -> Cow<'_, str> {
         let json = self.get(name).map_or("", Json::as_str);
-        match json.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
+        match json
+            .strip_prefix('"')
+            .and_then(|rest| rest.strip_suffix('"'))
+        {
             Some(plain) if !plain.contains('\\') => plain.into(),
             _ => self.string(name).unwrap_or_default().into(),
         }
@@ -134,7 +140,8 @@ impl Object {
     /// Whether a field is `true`.
     #[must_use]
     pub fn is(&self, name: &str) -> bool {
-        self.get(name).is_some_and(|value| value.as_bytes() == b"true")
+        self.get(name)
+            .is_some_and(|value| value.as_bytes() == b"true")
     }
 
     #[must_use]
@@ -150,7 +157,10 @@ impl Object {
 
     /// A list of objects, which may be absent.
     pub fn list(&self, name: &str) -> Result<Vec<Self>, Refusal> {
-        Ok(self.optional::<Objects>(name)?.map(|list| list.0).unwrap_or_default())
+        Ok(self
+            .optional::<Objects>(name)?
+            .map(|list| list.0)
+            .unwrap_or_default())
     }
 
     pub fn optional<T: FieldType>(&self, name: &str) -> Result<Option<T>, Refusal> {
@@ -161,7 +171,8 @@ impl Object {
     }
 
     pub fn required<T: FieldType>(&self, name: &str) -> Result<T, Refusal> {
-        self.optional(name)?.ok_or_else(|| invalid(name, &format!("is missing: expected {}", T::NAME)))
+        self.optional(name)?
+            .ok_or_else(|| invalid(name, &format!("is missing: expected {}", T::NAME)))
     }
 
     /// Sets a field, unless the value is `None` or `null`.
@@ -181,7 +192,8 @@ impl Object {
     /// Sets a field that clients require even when its value is `null`.
     #[must_use]
     pub fn with_nullable(mut self, name: &str, value: Option<&Json>) -> Self {
-        self.0.insert(name.into(), value.cloned().unwrap_or_else(Json::null));
+        self.0
+            .insert(name.into(), value.cloned().unwrap_or_else(Json::null));
         self
     }
 
@@ -222,7 +234,10 @@ impl Object {
 
     /// The `type` comes first, for people who read a stream.
     fn in_order(&self) -> impl Iterator<Item = (&SmolStr, &Json)> {
-        self.0.get_key_value("type").into_iter().chain(self.0.iter().filter(|(name, _)| *name != "type"))
+        self.0
+            .get_key_value("type")
+            .into_iter()
+            .chain(self.0.iter().filter(|(name, _)| *name != "type"))
     }
 
     /// The object's JSON. Unlike [`Json::of`], this does not parse the values again.
@@ -243,7 +258,10 @@ impl Object {
     /// About the length of the object's JSON.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        2 + self.fields().map(|(name, value)| name.len() + value.as_bytes().len() + 4).sum::<usize>()
+        2 + self
+            .fields()
+            .map(|(name, value)| name.len() + value.as_bytes().len() + 4)
+            .sum::<usize>()
     }
 }
 
@@ -297,7 +315,9 @@ impl<'de> Visitor<'de> for Objects {
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut list: A) -> Result<Self, A::Error> {
         while let Some(item) = list.next_element()? {
             if self.0.len() == ITEMS_MAX {
-                return Err(A::Error::custom("too many items in one JSON list. Send a shorter list"));
+                return Err(A::Error::custom(
+                    "too many items in one JSON list. Send a shorter list",
+                ));
             }
             self.0.push(item);
         }

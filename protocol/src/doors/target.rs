@@ -12,7 +12,8 @@ pub enum Target {
 impl Target {
     #[must_use]
     pub fn of(text: &str) -> Self {
-        text.parse().map_or_else(|_| Self::Capability(text.to_owned()), Self::Agent)
+        text.parse()
+            .map_or_else(|_| Self::Capability(text.to_owned()), Self::Agent)
     }
 
     #[must_use]

@@ -21,32 +21,45 @@ pub(super) struct Tokens {
 
 /// The largest count under any of these names. Gateways send the names that do not apply with a count of 0.
 fn count(usage: &Object, names: &[&str]) -> i64 {
-    let counts = names.iter().filter_map(|name| usage.json(name).parse::<f64>().ok());
+    let counts = names
+        .iter()
+        .filter_map(|name| usage.json(name).parse::<f64>().ok());
     i64::from(counts.fold(0.0, f64::max) as u32)
 }
 
 impl Tokens {
     fn of_chat(usage: &Object) -> Self {
-        let of_input =
-            |names: &[&str]| count(usage, names).max(count(&usage.object("prompt_tokens_details"), names));
+        let of_input = |names: &[&str]| {
+            count(usage, names).max(count(&usage.object("prompt_tokens_details"), names))
+        };
         let of_output = usage.object("completion_tokens_details");
         Self {
             input: count(usage, &["prompt_tokens", "input_tokens"]),
             output: count(usage, &["completion_tokens", "output_tokens"]),
             total: count(usage, &["total_tokens"]),
-            cached: of_input(&["cached_tokens", "prompt_cache_hit_tokens", "cache_read_input_tokens"]),
+            cached: of_input(&[
+                "cached_tokens",
+                "prompt_cache_hit_tokens",
+                "cache_read_input_tokens",
+            ]),
             cache_write: of_input(&[
                 "cache_write_tokens",
                 "cache_creation_tokens",
                 "cache_creation_input_tokens",
             ]),
-            reasoning: count(&of_output, &["reasoning_tokens"]).max(count(usage, &["reasoning_tokens"])),
+            reasoning: count(&of_output, &["reasoning_tokens"])
+                .max(count(usage, &["reasoning_tokens"])),
         }
     }
 
     /// AG-UI has one entry for each model of a run.
     fn of_ag_ui(entries: &[Object]) -> Self {
-        let sum = |name: &str| entries.iter().map(|entry| count(entry, &[name])).sum::<i64>();
+        let sum = |name: &str| {
+            entries
+                .iter()
+                .map(|entry| count(entry, &[name]))
+                .sum::<i64>()
+        };
         Self {
             input: sum("inputTokens"),
             output: sum("outputTokens"),
@@ -68,7 +81,10 @@ impl Tokens {
         } else if self.total == 0 && self.reasoning > self.output {
             self.output += self.reasoning;
         }
-        Self { total: self.total.max(self.input + self.output), ..self }
+        Self {
+            total: self.total.max(self.input + self.output),
+            ..self
+        }
     }
 
     /// Returns `None` if the task has reported no tokens.
@@ -118,15 +134,26 @@ pub fn used_tokens(part: &Part) -> Option<Value> {
     let stated = match OPENAI.event(part) {
         Some(event) => Tokens::of_chat(&event.object("usage")),
         None => {
-            let event = AG_UI.event(part).filter(|event| event.kind().starts_with("RUN_"))?;
+            let event = AG_UI
+                .event(part)
+                .filter(|event| event.kind().starts_with("RUN_"))?;
             Tokens::of_ag_ui(&event.objects("usage"))
         }
     };
-    let Tokens { input, output, total, cached, cache_write, reasoning } = stated.with_hidden();
+    let Tokens {
+        input,
+        output,
+        total,
+        cached,
+        cache_write,
+        reasoning,
+    } = stated.with_hidden();
     let mut meters = json!({ "input_tokens": input, "output_tokens": output, "tokens": total });
-    for (meter, amount) in
-        [("cached_tokens", cached), ("cache_write_tokens", cache_write), ("reasoning_tokens", reasoning)]
-    {
+    for (meter, amount) in [
+        ("cached_tokens", cached),
+        ("cache_write_tokens", cache_write),
+        ("reasoning_tokens", reasoning),
+    ] {
         if amount > 0 {
             meters[meter] = json!(amount);
         }

@@ -38,7 +38,10 @@ pub struct Trimmer {
 impl Trimmer {
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, ..Self::default() }
+        Self {
+            bytes_max,
+            ..Self::default()
+        }
     }
 
     /// Adds the next bytes. Returns false if the request is too large even without its earlier messages.
@@ -89,11 +92,15 @@ impl Trimmer {
             Some(b'"') => self.is_in_string = !self.is_in_string,
             Some(b'\\') => self.is_escaped = self.is_in_string,
             _ if self.is_in_string => {}
-            Some(b'[') if self.depth == 1 && self.place == Place::Before && self.opens_messages() => {
+            Some(b'[')
+                if self.depth == 1 && self.place == Place::Before && self.opens_messages() =>
+            {
                 (self.place, self.depth) = (Place::Inside, 2);
             }
             Some(b'{' | b'[') => self.depth += 1,
-            Some(b'}' | b']') if self.depth == 2 && self.place == Place::Inside => self.place = Place::After,
+            Some(b'}' | b']') if self.depth == 2 && self.place == Place::Inside => {
+                self.place = Place::After
+            }
             Some(b'}' | b']') => self.depth = self.depth.saturating_sub(1),
             Some(b',') if self.depth == 2 && self.place == Place::Inside => {
                 let length = std::mem::take(&mut self.length);
@@ -109,7 +116,10 @@ impl Trimmer {
 
     /// Whether the head ends with the field's name, a colon and a bracket.
     fn opens_messages(&self) -> bool {
-        let name = self.head.strip_suffix(b"[").and_then(|head| head.trim_ascii_end().strip_suffix(b":"));
+        let name = self
+            .head
+            .strip_suffix(b"[")
+            .and_then(|head| head.trim_ascii_end().strip_suffix(b":"));
         name.and_then(|name| name.trim_ascii_end().strip_suffix(FIELD))
             .is_some_and(|before| matches!(before.trim_ascii_end().last(), Some(b'{' | b',')))
     }
@@ -132,7 +142,10 @@ mod tests {
 
     fn trimmed(body: &str, bytes_max: usize, piece: usize) -> Option<Vec<u8>> {
         let mut trimmer = Trimmer::new(bytes_max);
-        body.as_bytes().chunks(piece).all(|piece| trimmer.push(piece)).then(|| trimmer.finish())
+        body.as_bytes()
+            .chunks(piece)
+            .all(|piece| trimmer.push(piece))
+            .then(|| trimmer.finish())
     }
 
     #[test]
@@ -151,7 +164,10 @@ mod tests {
     #[test]
     fn an_earlier_message_that_is_too_large_by_itself_is_dropped() {
         let body = json!({ "messages": [{ "content": "x".repeat(500) }, "hello"] }).to_string();
-        assert_eq!(trimmed(&body, 100, 7).unwrap(), br#"{"messages":["hello"]}"#);
+        assert_eq!(
+            trimmed(&body, 100, 7).unwrap(),
+            br#"{"messages":["hello"]}"#
+        );
     }
 
     proptest! {

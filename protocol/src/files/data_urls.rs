@@ -35,9 +35,17 @@ impl DataUrl {
     /// `None` for a URL that stays as it is. The decoder refuses every other spelling of the same bytes.
     #[must_use]
     pub fn to_store(url: &str) -> Option<Self> {
-        let (header, digits) = url.split_once(',').filter(|(header, _)| is_header(header))?;
-        let content = STANDARD.decode(digits).ok().filter(|content| content.len() > STORED_BYTES_MIN)?;
-        Some(Self { header: header.to_owned(), content })
+        let (header, digits) = url
+            .split_once(',')
+            .filter(|(header, _)| is_header(header))?;
+        let content = STANDARD
+            .decode(digits)
+            .ok()
+            .filter(|content| content.len() > STORED_BYTES_MIN)?;
+        Some(Self {
+            header: header.to_owned(),
+            content,
+        })
     }
 
     #[must_use]

@@ -13,8 +13,15 @@ const NAME_CHARS_MAX: usize = 200;
 const ENCODED_IN_NAME: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 const PDF: &str = "application/pdf";
 /// The types that a browser may show, besides audio and video. None of them can have a script.
-const SHOWN: &[&str] =
-    &["image/png", "image/jpeg", "image/gif", "image/webp", "image/avif", "text/plain", PDF];
+const SHOWN: &[&str] = &[
+    "image/png",
+    "image/jpeg",
+    "image/gif",
+    "image/webp",
+    "image/avif",
+    "text/plain",
+    PDF,
+];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wanted {
@@ -34,8 +41,10 @@ impl Wanted {
     #[must_use]
     pub fn read(header: &str, size: u64) -> Self {
         let header = header.to_ascii_lowercase();
-        let Some((first, last)) =
-            header.trim().strip_prefix("bytes=").and_then(|range| range.split_once('-'))
+        let Some((first, last)) = header
+            .trim()
+            .strip_prefix("bytes=")
+            .and_then(|range| range.split_once('-'))
         else {
             return Self::Whole;
         };
@@ -47,7 +56,11 @@ impl Wanted {
             (_, Some(length)) if first.is_empty() => size.saturating_sub(length)..size,
             _ => return Self::Whole,
         };
-        if range.is_empty() { Self::Unsatisfiable } else { Self::Part(range) }
+        if range.is_empty() {
+            Self::Unsatisfiable
+        } else {
+            Self::Part(range)
+        }
     }
 }
 
@@ -58,15 +71,22 @@ pub fn entity_tag(file: &StoredFile) -> String {
 
 /// Browsers take a slash for a folder, and turn a name around at a mark of direction.
 fn is_unsafe_in_name(letter: char) -> bool {
-    letter.is_control() || matches!(letter, '/' | '\\' | '\u{202A}'..='\u{202E}' | '\u{2066}'..='\u{2069}')
+    letter.is_control()
+        || matches!(letter, '/' | '\\' | '\u{202A}'..='\u{202E}' | '\u{2066}'..='\u{2069}')
 }
 
 fn disposition(file: &StoredFile, is_shown: bool) -> String {
     let kind = if is_shown { "inline" } else { "attachment" };
-    let name =
-        if file.name.is_empty() { file.id.to_string() } else { file.name.replace(is_unsafe_in_name, "_") };
+    let name = if file.name.is_empty() {
+        file.id.to_string()
+    } else {
+        file.name.replace(is_unsafe_in_name, "_")
+    };
     let name = cut_middle(&name, NAME_CHARS_MAX);
-    let in_ascii = name.replace(|letter: char| !letter.is_ascii() || "\"%;".contains(letter), "_");
+    let in_ascii = name.replace(
+        |letter: char| !letter.is_ascii() || "\"%;".contains(letter),
+        "_",
+    );
     format!(
         "{kind}; filename=\"{in_ascii}\"; filename*=UTF-8''{}",
         utf8_percent_encode(&name, ENCODED_IN_NAME)
@@ -76,18 +96,27 @@ fn disposition(file: &StoredFile, is_shown: bool) -> String {
 fn served_type(file: &StoredFile) -> &str {
     let essence = file.media_type.split(';').next().unwrap_or_default();
     // A page of this origin could load these as its own script, style or service worker.
-    let is_code = ["script", "css", "wasm"].iter().any(|word| essence.contains(word));
-    if is_code { "text/plain" } else { &file.media_type }
+    let is_code = ["script", "css", "wasm"]
+        .iter()
+        .any(|word| essence.contains(word));
+    if is_code {
+        "text/plain"
+    } else {
+        &file.media_type
+    }
 }
 
 /// For a text file that would be served without a charset: its `Content-Type` with the charset of its first bytes.
 #[must_use]
 pub fn type_with_charset(file: &StoredFile, beginning: &[u8]) -> Option<String> {
-    let essence =
-        Some(served_type(file)).filter(|served| served.starts_with("text/") && !served.contains(';'))?;
+    let essence = Some(served_type(file))
+        .filter(|served| served.starts_with("text/") && !served.contains(';'))?;
     let media_type = Some(file.media_type.as_str());
     let encoding = charset::detect(beginning, media_type, beginning.len() as u64 == file.size);
-    Some(format!("{essence}; charset={}", encoding.name().to_ascii_lowercase()))
+    Some(format!(
+        "{essence}; charset={}",
+        encoding.name().to_ascii_lowercase()
+    ))
 }
 
 /// The headers that describe a file, and keep it from running on the server's origin.
@@ -98,7 +127,10 @@ pub fn headers(file: &StoredFile) -> Vec<(&'static str, String)> {
         (essence.starts_with("audio/") || essence.starts_with("video/")) && !essence.contains('+');
     let mut headers = vec![
         ("content-type", served_type(file).to_owned()),
-        ("content-disposition", disposition(file, is_recording || SHOWN.contains(&essence))),
+        (
+            "content-disposition",
+            disposition(file, is_recording || SHOWN.contains(&essence)),
+        ),
         ("x-content-type-options", "nosniff".into()),
         ("accept-ranges", "bytes".into()),
         ("etag", entity_tag(file)),
@@ -107,7 +139,10 @@ pub fn headers(file: &StoredFile) -> Vec<(&'static str, String)> {
     ];
     // Browsers show a PDF in an origin of their own, and not at all in a sandbox.
     if essence != PDF {
-        headers.push(("content-security-policy", "sandbox; default-src 'none'; media-src 'self'".into()));
+        headers.push((
+            "content-security-policy",
+            "sandbox; default-src 'none'; media-src 'self'".into(),
+        ));
     }
     headers
 }

@@ -22,7 +22,11 @@ impl Extractor {
     pub fn push(&mut self, bytes: &mut &[u8]) -> Option<String> {
         while !bytes.is_empty() {
             let was_escaped = std::mem::take(&mut self.is_escaped);
-            let last = if was_escaped { Some(0) } else { memchr::memchr2(b'"', b'\\', bytes) };
+            let last = if was_escaped {
+                Some(0)
+            } else {
+                memchr::memchr2(b'"', b'\\', bytes)
+            };
             let (piece, rest) = bytes.split_at(last.map_or(bytes.len(), |last| last + 1));
             *bytes = rest;
             self.kept.extend_from_slice(piece);
@@ -47,7 +51,9 @@ impl Extractor {
         let is_file = string.len() > STORED_BYTES_MIN
             && string.starts_with(b"\"data:")
             && FIELDS.iter().any(|name| ends_with_field(before, name));
-        let url = is_file.then(|| serde_json::from_slice(string).ok()).flatten()?;
+        let url = is_file
+            .then(|| serde_json::from_slice(string).ok())
+            .flatten()?;
         self.kept.truncate(start);
         Some(url)
     }

@@ -73,7 +73,10 @@ pub fn stored_name(name: &str) -> String {
 }
 
 fn is_token(text: &str) -> bool {
-    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"!#$&^_.+-".contains(&byte))
+    !text.is_empty()
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"!#$&^_.+-".contains(&byte))
 }
 
 /// A declared type in lower case, with no parameter but its charset. It is safe to send as a header.
@@ -82,12 +85,19 @@ pub fn stored_type(declared: &str) -> String {
     let declared = declared.to_ascii_lowercase();
     let mut fields = declared.split(';').map(str::trim);
     let essence = fields.next().unwrap_or_default();
-    let is_valid = essence.split_once('/').is_some_and(|(kind, subtype)| is_token(kind) && is_token(subtype));
+    let is_valid = essence
+        .split_once('/')
+        .is_some_and(|(kind, subtype)| is_token(kind) && is_token(subtype));
     // curl declares a form unless it is told a type.
-    if !is_valid || declared.len() > TYPE_BYTES_MAX || essence == "application/x-www-form-urlencoded" {
+    if !is_valid
+        || declared.len() > TYPE_BYTES_MAX
+        || essence == "application/x-www-form-urlencoded"
+    {
         return UNKNOWN_TYPE.into();
     }
-    let charset = fields.find_map(|field| field.strip_prefix("charset=")).map(|name| name.trim_matches('"'));
+    let charset = fields
+        .find_map(|field| field.strip_prefix("charset="))
+        .map(|name| name.trim_matches('"'));
     match charset.filter(|name| is_token(name)) {
         Some(name) => format!("{essence}; charset={name}"),
         None => essence.into(),

@@ -33,7 +33,10 @@ impl Reference {
         let rest = url.strip_prefix(SCHEME)?;
         let (file, header) = rest.split_once('#').unwrap_or((rest, ""));
         let inline = super::data_urls::is_header(header).then(|| header.to_owned());
-        Some(Self { file: file.parse().ok()?, inline })
+        Some(Self {
+            file: file.parse().ok()?,
+            inline,
+        })
     }
 
     /// The reference of a `file` part.
@@ -47,7 +50,9 @@ impl Reference {
 impl fmt::Display for Reference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{SCHEME}{}", self.file)?;
-        self.inline.iter().try_for_each(|header| write!(f, "#{header}"))
+        self.inline
+            .iter()
+            .try_for_each(|header| write!(f, "#{header}"))
     }
 }
 
@@ -61,14 +66,20 @@ pub(super) fn ends_with_field(before: &[u8], quoted_name: &str) -> bool {
 pub fn references_in(document: &Json) -> impl Iterator<Item = Reference> {
     let bytes = document.as_bytes();
     let is_url = |start: &usize| ends_with_field(&bytes[..*start], "\"url\"");
-    memmem::find_iter(bytes, QUOTED_SCHEME).filter(is_url).filter_map(|start| {
-        let rest = &bytes[start + 1..];
-        Reference::parse(std::str::from_utf8(&rest[..memchr::memchr(b'"', rest)?]).ok()?)
-    })
+    memmem::find_iter(bytes, QUOTED_SCHEME)
+        .filter(is_url)
+        .filter_map(|start| {
+            let rest = &bytes[start + 1..];
+            Reference::parse(std::str::from_utf8(&rest[..memchr::memchr(b'"', rest)?]).ok()?)
+        })
 }
 
 /// The files that a document refers to, each once.
 #[must_use]
 pub fn files_in(document: &Json) -> Vec<FileId> {
-    references_in(document).map(|reference| reference.file).collect::<BTreeSet<_>>().into_iter().collect()
+    references_in(document)
+        .map(|reference| reference.file)
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect()
 }

@@ -28,11 +28,17 @@ impl Signer {
     /// All three inputs have a fixed length, so a plain hash cannot be extended to another message.
     fn signature(&self, file: FileId, expires_ms: i64) -> String {
         let keyed = Sha256::new().chain_update(self.key);
-        hex(&keyed.chain_update(file.as_bytes()).chain_update(expires_ms.to_le_bytes()).finalize())
+        hex(&keyed
+            .chain_update(file.as_bytes())
+            .chain_update(expires_ms.to_le_bytes())
+            .finalize())
     }
 
     fn has_signed(&self, file: FileId, expires_ms: i64, signature: &str) -> bool {
-        self.signature(file, expires_ms).as_bytes().ct_eq(signature.as_bytes()).into()
+        self.signature(file, expires_ms)
+            .as_bytes()
+            .ct_eq(signature.as_bytes())
+            .into()
     }
 
     /// `base` is the server's address, without a slash at its end.
@@ -48,7 +54,11 @@ impl Signer {
     /// An address for a page. It lasts one to two hours, and stays the same for one, so that browsers can cache the file.
     #[must_use]
     pub fn url_for_page(&self, base: &str, file: FileId, now: Timestamp) -> String {
-        self.url(base, file, Timestamp::from_unix_ms((now.unix_ms() / USUAL_MS + 2) * USUAL_MS))
+        self.url(
+            base,
+            file,
+            Timestamp::from_unix_ms((now.unix_ms() / USUAL_MS + 2) * USUAL_MS),
+        )
     }
 
     /// Replaces a `file` part's reference with an address for a page.
@@ -82,6 +92,7 @@ impl Signer {
         let (file, query) = rest.split_once("/content?expires=")?;
         let (expires_ms, signature) = query.split_once("&signature=")?;
         let file = file.parse().ok()?;
-        self.has_signed(file, expires_ms.parse().ok()?, signature).then_some(file)
+        self.has_signed(file, expires_ms.parse().ok()?, signature)
+            .then_some(file)
     }
 }

@@ -48,18 +48,31 @@ fn raw(text: &str) -> Json {
 }
 
 fn data_url(bytes: usize) -> String {
-    DataUrl { header: "data:image/png;base64".into(), content: vec![0xFB; bytes] }.encode()
+    DataUrl {
+        header: "data:image/png;base64".into(),
+        content: vec![0xFB; bytes],
+    }
+    .encode()
 }
 
 #[test]
 fn only_the_url_of_an_object_is_a_reference() {
     let url = Reference::to(ID).to_string();
-    assert_eq!(files_in(&Json::of(&json!({ "a": [{ "url": url }, { "url": url }] }))), [ID]);
-    assert_eq!(files_in(&raw(&format!("{{\"url\" :\n \"{url}#data:a/b;base64\"}}"))), [ID]);
+    assert_eq!(
+        files_in(&Json::of(&json!({ "a": [{ "url": url }, { "url": url }] }))),
+        [ID]
+    );
+    assert_eq!(
+        files_in(&raw(&format!("{{\"url\" :\n \"{url}#data:a/b;base64\"}}"))),
+        [ID]
+    );
     let quoted = json!({ "url": url }).to_string();
-    for text in
-        [json!({ "text": url }), json!([url]), json!({ "text": quoted }), json!({ "url": "muster:file:1" })]
-    {
+    for text in [
+        json!({ "text": url }),
+        json!([url]),
+        json!({ "text": quoted }),
+        json!({ "url": "muster:file:1" }),
+    ] {
         assert_eq!(files_in(&Json::of(&text)), [], "{text}");
     }
 }
@@ -67,12 +80,20 @@ fn only_the_url_of_an_object_is_a_reference() {
 #[test]
 fn a_reference_that_the_check_does_not_see_is_not_signed() {
     let signer = Signer::new([1; 32]);
-    for (url, is_seen) in [(format!("muster:file:{ID}"), true), (format!("\\u006duster:file:{ID}"), false)] {
-        let sent = raw(&format!(r#"{{"type":"file","media_type":"a/b","\u0075rl":"{url}"}}"#));
+    for (url, is_seen) in [
+        (format!("muster:file:{ID}"), true),
+        (format!("\\u006duster:file:{ID}"), false),
+    ] {
+        let sent = raw(&format!(
+            r#"{{"type":"file","media_type":"a/b","\u0075rl":"{url}"}}"#
+        ));
         let mut part = Part::read(&sent, "part", PartKind::ALL).unwrap();
         assert_eq!(!files_in(&Json::of(&part)).is_empty(), is_seen);
         signer.sign_part("http://host", &mut part, Timestamp::default());
-        assert_eq!(part.string("url").unwrap().starts_with("http://host/"), is_seen);
+        assert_eq!(
+            part.string("url").unwrap().starts_with("http://host/"),
+            is_seen
+        );
     }
 }
 
@@ -82,13 +103,25 @@ fn a_signed_address_is_for_one_file_until_it_expires() {
     let url = signer.url("https://host/prefix", ID, at(5_000));
     let signature = url.rsplit_once('=').unwrap().1;
     let check = |file, expires_ms, now_ms| {
-        signer.check(file, expires_ms, signature, at(now_ms)).err().map(|no| no.code)
+        signer
+            .check(file, expires_ms, signature, at(now_ms))
+            .err()
+            .map(|no| no.code)
     };
-    assert_eq!([check(ID, 5_000, 4_999), check(ID, 5_000, 5_000)], [None, Some(ErrorCode::Forbidden)]);
-    assert_eq!([check(OTHER, 5_000, 0), check(ID, 6_000, 0)], [Some(ErrorCode::NotFound); 2]);
+    assert_eq!(
+        [check(ID, 5_000, 4_999), check(ID, 5_000, 5_000)],
+        [None, Some(ErrorCode::Forbidden)]
+    );
+    assert_eq!(
+        [check(OTHER, 5_000, 0), check(ID, 6_000, 0)],
+        [Some(ErrorCode::NotFound); 2]
+    );
     assert_eq!(signer.file_of(&url), Some(ID));
     assert_eq!(Signer::new([2; 32]).file_of(&url), None);
-    assert_eq!(signer.url_for_page("", ID, at(1)), signer.url_for_page("", ID, at(USUAL_MS - 1)));
+    assert_eq!(
+        signer.url_for_page("", ID, at(1)),
+        signer.url_for_page("", ID, at(USUAL_MS - 1))
+    );
 }
 
 #[test]
@@ -112,11 +145,20 @@ fn a_piece_that_is_changed_cut_or_misplaced_is_damaged() {
     let file = file("", "");
     let stored = Bytes::from(pieces::encode(ID, 1, b"abcd".to_vec()));
     assert_eq!(pieces::decode(&file, 1, &stored).unwrap(), "abcd");
-    assert_eq!(pieces::decode(&file, 2, &pieces::encode(ID, 2, b"ef".to_vec()).into()).unwrap(), "ef");
+    assert_eq!(
+        pieces::decode(&file, 2, &pieces::encode(ID, 2, b"ef".to_vec()).into()).unwrap(),
+        "ef"
+    );
     assert_eq!(pieces::decode(&file, 0, &stored), None);
     assert_eq!(pieces::decode(&file, 1, &stored.slice(1..)), None);
-    assert_eq!(pieces::decode(&file, 1, &[b"x", &stored[1..]].concat().into()), None);
-    assert_eq!(pieces::decode(&StoredFile { id: OTHER, ..file }, 1, &stored), None);
+    assert_eq!(
+        pieces::decode(&file, 1, &[b"x", &stored[1..]].concat().into()),
+        None
+    );
+    assert_eq!(
+        pieces::decode(&StoredFile { id: OTHER, ..file }, 1, &stored),
+        None
+    );
 }
 
 #[test]
@@ -139,24 +181,46 @@ fn ranges_are_read_as_http_says() {
 
 #[test]
 fn a_type_keeps_only_its_essence_and_charset() {
-    assert_eq!(stored_type("Text/CSV; header=x; Charset=\"UTF-8\""), "text/csv; charset=utf-8");
-    for unknown in
-        ["", "pdf", "image/*", "a/b\r\nx: y", "image/png,text/html", "application/x-www-form-urlencoded"]
-    {
+    assert_eq!(
+        stored_type("Text/CSV; header=x; Charset=\"UTF-8\""),
+        "text/csv; charset=utf-8"
+    );
+    for unknown in [
+        "",
+        "pdf",
+        "image/*",
+        "a/b\r\nx: y",
+        "image/png,text/html",
+        "application/x-www-form-urlencoded",
+    ] {
         assert_eq!(stored_type(unknown), UNKNOWN_TYPE, "{unknown}");
     }
 }
 
 #[test]
 fn a_browser_shows_only_what_cannot_have_a_script() {
-    for active in
-        ["text/html", "image/svg+xml", "application/xhtml+xml", "text/xml", "audio/x+xml", "text/javascript"]
-    {
+    for active in [
+        "text/html",
+        "image/svg+xml",
+        "application/xhtml+xml",
+        "text/xml",
+        "audio/x+xml",
+        "text/javascript",
+    ] {
         let headers = headers_of("a", active);
-        assert!(headers["content-disposition"].starts_with("attachment;"), "{active}");
-        assert!(headers["content-security-policy"].starts_with("sandbox;"), "{active}");
+        assert!(
+            headers["content-disposition"].starts_with("attachment;"),
+            "{active}"
+        );
+        assert!(
+            headers["content-security-policy"].starts_with("sandbox;"),
+            "{active}"
+        );
     }
-    assert_eq!(headers_of("a.js", "text/javascript")["content-type"], "text/plain");
+    assert_eq!(
+        headers_of("a.js", "text/javascript")["content-type"],
+        "text/plain"
+    );
     assert_eq!(
         headers_of("Grüße \"1/2\".png", "image/png")["content-disposition"],
         "inline; filename=\"Gr__e _1_2_.png\"; filename*=UTF-8''Gr%C3%BC%C3%9Fe%20%221_2%22.png"

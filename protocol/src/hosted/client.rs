@@ -47,7 +47,9 @@ pub enum ClientFrame {
 }
 
 fn string(raw: Option<&RawValue>) -> Option<SmolStr> {
-    serde_json::from_str::<String>(raw?.get()).ok().map(SmolStr::from)
+    serde_json::from_str::<String>(raw?.get())
+        .ok()
+        .map(SmolStr::from)
 }
 
 /// Parses a text frame. `None` for an application message, including one that only resembles an SDK frame.
@@ -66,10 +68,16 @@ pub fn read(text: &str) -> Option<ClientFrame> {
     let fields: BTreeMap<SmolStr, &RawValue> = serde_json::from_str(&written).ok()?;
     let field = |name: &str| fields.get(name).copied();
     if prefixed {
-        return Some(ClientFrame::Write { value: Json::from_raw(field("state")?), prefixed });
+        return Some(ClientFrame::Write {
+            value: Json::from_raw(field("state")?),
+            prefixed,
+        });
     }
     match &*string(field("type"))? {
-        "cf_agent_state" => Some(ClientFrame::Write { value: Json::from_raw(field("state")?), prefixed }),
+        "cf_agent_state" => Some(ClientFrame::Write {
+            value: Json::from_raw(field("state")?),
+            prefixed,
+        }),
         "rpc" => {
             let args = field("args").filter(|args| args.get().starts_with('['))?;
             Some(ClientFrame::Call {
@@ -78,7 +86,9 @@ pub fn read(text: &str) -> Option<ClientFrame> {
                 args: Json::from_raw(args),
             })
         }
-        "cf_agent_stream_resume_request" => Some(ClientFrame::Resume { probe: string(field("probeId")) }),
+        "cf_agent_stream_resume_request" => Some(ClientFrame::Resume {
+            probe: string(field("probeId")),
+        }),
         _ => None,
     }
 }
@@ -94,20 +104,31 @@ pub fn identity(class: &str, name: &str, state_follows: bool) -> Json {
         #[serde(rename = "stateFollows", skip_serializing_if = "std::ops::Not::not")]
         state_follows: bool,
     }
-    Json::of(&Identity { r#type: "cf_agent_identity", name, agent: class, state_follows })
+    Json::of(&Identity {
+        r#type: "cf_agent_identity",
+        name,
+        agent: class,
+        state_follows,
+    })
 }
 
 /// The state frame for newer clients.
 #[must_use]
 pub fn state(value: &Json) -> Json {
-    join(&[br#"{"type":"cf_agent_state","state":"#, value.as_bytes(), b"}"])
+    join(&[
+        br#"{"type":"cf_agent_state","state":"#,
+        value.as_bytes(),
+        b"}",
+    ])
 }
 
 /// Whether a frame is a state beyond [`LARGE_STATE_BYTES`]. The SDK's own server writes the type last.
 #[must_use]
 pub fn is_large_state(text: &str) -> bool {
     text.len() > LARGE_STATE_BYTES
-        && (text.trim_start_matches(PREFIX).starts_with(r#"{"type":"cf_agent_state","#)
+        && (text
+            .trim_start_matches(PREFIX)
+            .starts_with(r#"{"type":"cf_agent_state","#)
             || text.ends_with(r#","type":"cf_agent_state"}"#))
 }
 
@@ -118,19 +139,25 @@ pub fn prefixed_state(value: &Json) -> String {
 }
 
 /// The agent's MCP tool list, which is always empty.
-pub const MCP: &str =
-    r#"{"type":"cf_agent_mcp_servers","mcp":{"prompts":[],"resources":[],"servers":{},"tools":[]}}"#;
+pub const MCP: &str = r#"{"type":"cf_agent_mcp_servers","mcp":{"prompts":[],"resources":[],"servers":{},"tools":[]}}"#;
 
 /// The frame that rejects a state update.
 #[must_use]
 pub fn state_refused(error: &str) -> Json {
-    join(&[br#"{"type":"cf_agent_state_error","error":"#, Json::of(error).as_bytes(), b"}"])
+    join(&[
+        br#"{"type":"cf_agent_state_error","error":"#,
+        Json::of(error).as_bytes(),
+        b"}",
+    ])
 }
 
 /// A call's final or partial result. `value` is `None` if the method returns nothing.
 #[must_use]
 pub fn result(call: &str, value: Option<&Json>, is_last: bool) -> Json {
-    let head = format!(r#"{{"type":"rpc","id":{},"success":true,"done":{is_last}"#, Json::of(call).as_str());
+    let head = format!(
+        r#"{{"type":"rpc","id":{},"success":true,"done":{is_last}"#,
+        Json::of(call).as_str()
+    );
     match value {
         Some(value) => join(&[head.as_bytes(), br#","result":"#, value.as_bytes(), b"}"]),
         None => join(&[head.as_bytes(), b"}"]),
@@ -159,7 +186,11 @@ pub fn nothing_to_resume(probe: Option<&str>) -> Json {
         #[serde(rename = "probeId", skip_serializing_if = "Option::is_none")]
         probe: Option<&'a str>,
     }
-    Json::of(&Idle { r#type: "cf_agent_stream_resume_none", reason: "idle", probe })
+    Json::of(&Idle {
+        r#type: "cf_agent_stream_resume_none",
+        reason: "idle",
+        probe,
+    })
 }
 
 fn join(parts: &[&[u8]]) -> Json {
@@ -182,18 +213,44 @@ mod tests {
 
     #[test]
     fn the_frames_of_all_versions_are_read() {
-        let write = |value: &str, prefixed| Some(ClientFrame::Write { value: json(value), prefixed });
-        assert_eq!(read(r#"{"state":{"n":1},"type":"cf_agent_state"}"#), write(r#"{"n":1}"#, false));
-        assert_eq!(read(r#"{"type":"cf_agent_state","state":null}"#), write("null", false));
-        assert_eq!(read(r#"cf_agent_state:{"type":"cf_agent_state","state":[]}"#), write("[]", true));
+        let write = |value: &str, prefixed| {
+            Some(ClientFrame::Write {
+                value: json(value),
+                prefixed,
+            })
+        };
+        assert_eq!(
+            read(r#"{"state":{"n":1},"type":"cf_agent_state"}"#),
+            write(r#"{"n":1}"#, false)
+        );
+        assert_eq!(
+            read(r#"{"type":"cf_agent_state","state":null}"#),
+            write("null", false)
+        );
+        assert_eq!(
+            read(r#"cf_agent_state:{"type":"cf_agent_state","state":[]}"#),
+            write("[]", true)
+        );
         assert_eq!(
             read(r#"{"type":"cf_agent_st\u0061te","\ud800":0,"state":2,"state":3}"#),
             write("3", false)
         );
-        let call = Some(ClientFrame::Call { id: "7".into(), method: "add".into(), args: json("[1,2]") });
-        assert_eq!(read(r#"{"args":[1,2],"id":"7","method":"add","type":"rpc"}"#), call);
+        let call = Some(ClientFrame::Call {
+            id: "7".into(),
+            method: "add".into(),
+            args: json("[1,2]"),
+        });
+        assert_eq!(
+            read(r#"{"args":[1,2],"id":"7","method":"add","type":"rpc"}"#),
+            call
+        );
         let resume = r#"{"type":"cf_agent_stream_resume_request","probeId":"p"}"#;
-        assert_eq!(read(resume), Some(ClientFrame::Resume { probe: Some("p".into()) }));
+        assert_eq!(
+            read(resume),
+            Some(ClientFrame::Resume {
+                probe: Some("p".into())
+            })
+        );
     }
 
     #[test]
@@ -224,14 +281,25 @@ mod tests {
             r#"{"type":"cf_agent_identity","name":"a\"b","agent":"chat-agent"}"#
         );
         assert!(text(identity("c", "n", true)).ends_with(r#","stateFollows":true}"#));
-        assert_eq!(text(result("7", None, true)), r#"{"type":"rpc","id":"7","success":true,"done":true}"#);
+        assert_eq!(
+            text(result("7", None, true)),
+            r#"{"type":"rpc","id":"7","success":true,"done":true}"#
+        );
         assert_eq!(
             text(result("7", Some(&json("null")), false)),
             r#"{"type":"rpc","id":"7","success":true,"done":false,"result":null}"#
         );
-        assert_eq!(text(failure("7", "no\n")), r#"{"type":"rpc","id":"7","success":false,"error":"no\n"}"#);
-        assert_eq!(prefixed_state(&json("1")), r#"cf_agent_state:{"type":"cf_agent_state","state":1}"#);
+        assert_eq!(
+            text(failure("7", "no\n")),
+            r#"{"type":"rpc","id":"7","success":false,"error":"no\n"}"#
+        );
+        assert_eq!(
+            prefixed_state(&json("1")),
+            r#"cf_agent_state:{"type":"cf_agent_state","state":1}"#
+        );
         assert!(serde_json::from_str::<serde_json::Value>(MCP).is_ok());
-        assert!(crashes_clients(" null\n") && !crashes_clients("nul") && !crashes_clients("\"null\""));
+        assert!(
+            crashes_clients(" null\n") && !crashes_clients("nul") && !crashes_clients("\"null\"")
+        );
     }
 }

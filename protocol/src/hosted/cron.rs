@@ -18,22 +18,46 @@ struct Field {
     names: &'static [&'static str],
 }
 
-const SIXTY: Field = Field { min: 0, max: 59, names: &[] };
-const HOUR: Field = Field { min: 0, max: 23, names: &[] };
-const DAY: Field = Field { min: 1, max: 31, names: &[] };
+const SIXTY: Field = Field {
+    min: 0,
+    max: 59,
+    names: &[],
+};
+const HOUR: Field = Field {
+    min: 0,
+    max: 23,
+    names: &[],
+};
+const DAY: Field = Field {
+    min: 1,
+    max: 31,
+    names: &[],
+};
 const MONTH: Field = Field {
     min: 1,
     max: 12,
-    names: &["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"],
+    names: &[
+        "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec",
+    ],
 };
 /// Sunday is both 0 and 7.
-const WEEKDAY: Field = Field { min: 0, max: 7, names: &["mon", "tue", "wed", "thu", "fri", "sat", "sun"] };
+const WEEKDAY: Field = Field {
+    min: 0,
+    max: 7,
+    names: &["mon", "tue", "wed", "thu", "fri", "sat", "sun"],
+};
 const FIELDS: [Field; 6] = [SIXTY, SIXTY, HOUR, DAY, MONTH, WEEKDAY];
 
 impl Field {
     fn value(&self, text: &str) -> Option<usize> {
-        let named = self.names.iter().position(|name| name.eq_ignore_ascii_case(text)).map(|place| place + 1);
-        named.or_else(|| text.parse().ok()).filter(|value| (self.min..=self.max).contains(value))
+        let named = self
+            .names
+            .iter()
+            .position(|name| name.eq_ignore_ascii_case(text))
+            .map(|place| place + 1);
+        named
+            .or_else(|| text.parse().ok())
+            .filter(|value| (self.min..=self.max).contains(value))
     }
 
     fn values(&self, item: &str) -> Option<Vec<usize>> {
@@ -45,7 +69,11 @@ impl Field {
             // The SDK ignores a step after a single value.
             None => return Some(vec![self.value(range)?]),
         };
-        let first = if *self == WEEKDAY && first == 7 && last != 7 { 0 } else { first };
+        let first = if *self == WEEKDAY && first == 7 && last != 7 {
+            0
+        } else {
+            first
+        };
         (first <= last).then(|| (first..=last).step_by(step).collect())
     }
 
@@ -53,12 +81,21 @@ impl Field {
     /// vice versa.
     fn as_list(&self, text: &str) -> Option<String> {
         let canonical = |value: usize| if *self == WEEKDAY { value % 7 } else { value };
-        let items: Vec<_> = text.split(',').map(|item| self.values(item)).collect::<Option<_>>()?;
+        let items: Vec<_> = text
+            .split(',')
+            .map(|item| self.values(item))
+            .collect::<Option<_>>()?;
         let values: BTreeSet<usize> = items.into_iter().flatten().map(canonical).collect();
         if (self.min..=self.max).all(|value| values.contains(&canonical(value))) {
             return Some("*".into());
         }
-        Some(values.iter().map(usize::to_string).collect::<Vec<_>>().join(","))
+        Some(
+            values
+                .iter()
+                .map(usize::to_string)
+                .collect::<Vec<_>>()
+                .join(","),
+        )
     }
 }
 
@@ -68,7 +105,8 @@ fn for_croner(cron: &str) -> String {
         1 if texts[0].eq_ignore_ascii_case("@minutely") => "* * * * *".into(),
         count @ (5 | 6) => {
             let fields = FIELDS[FIELDS.len() - count..].iter().zip(texts);
-            let lists = fields.map(|(field, text)| field.as_list(text).unwrap_or_else(|| text.into()));
+            let lists =
+                fields.map(|(field, text)| field.as_list(text).unwrap_or_else(|| text.into()));
             lists.collect::<Vec<_>>().join(" ")
         }
         _ => texts.join(" "),
@@ -84,6 +122,8 @@ pub(super) fn next_by(cron: &str, after: Timestamp) -> Result<Timestamp, String>
     let after = DateTime::<Utc>::from_timestamp(after.unix_ms() / 1_000, 0).ok_or(
         "cannot compute the next run of the cron expression, because the start time is out of range",
     )?;
-    let next = parsed.find_next_occurrence(&after, false).map_err(|error| known(&error))?;
+    let next = parsed
+        .find_next_occurrence(&after, false)
+        .map_err(|error| known(&error))?;
     Ok(Timestamp::from_unix_ms(next.timestamp_millis()))
 }

@@ -69,7 +69,15 @@ impl Edge {
     #[must_use]
     pub const fn new(number: u64, profile: Profile) -> Self {
         let unfinished = VecDeque::new();
-        Self { number, profile, unfinished, unfinished_bytes: 0, seqs: 0, is_paused: false, is_closed: false }
+        Self {
+            number,
+            profile,
+            unfinished,
+            unfinished_bytes: 0,
+            seqs: 0,
+            is_paused: false,
+            is_closed: false,
+        }
     }
 
     /// Records an event and returns the message for the owner, if any.
@@ -79,7 +87,11 @@ impl Edge {
         }
         self.seqs += 1;
         self.unfinished_bytes += event.weight();
-        let numbered = Numbered { seq: self.seqs, event, again: false };
+        let numbered = Numbered {
+            seq: self.seqs,
+            event,
+            again: false,
+        };
         self.unfinished.push_back(numbered.clone());
         Some(Visit::Event(self.number, numbered))
     }
@@ -87,8 +99,14 @@ impl Edge {
     /// The messages that register this client with a new owner.
     #[must_use]
     pub fn introduction(&self) -> Vec<Visit> {
-        let events = self.unfinished.iter().map(|numbered| Visit::Event(self.number, numbered.clone()));
-        [Visit::Join(self.number, Box::new(self.profile.clone()))].into_iter().chain(events).collect()
+        let events = self
+            .unfinished
+            .iter()
+            .map(|numbered| Visit::Event(self.number, numbered.clone()));
+        [Visit::Join(self.number, Box::new(self.profile.clone()))]
+            .into_iter()
+            .chain(events)
+            .collect()
     }
 
     /// Whether to read from the socket. The limits apply while the owner's pause is in transit or there is no owner.
@@ -101,7 +119,9 @@ impl Edge {
     }
 
     fn first_bytes(&self) -> usize {
-        self.unfinished.front().map_or(0, |numbered| numbered.event.weight())
+        self.unfinished
+            .front()
+            .map_or(0, |numbered| numbered.event.weight())
     }
 
     #[must_use]
@@ -114,7 +134,10 @@ impl Edge {
         match told {
             ToEdge::Profile(profile) => self.profile = *profile,
             ToEdge::Ended(seq, reply) => {
-                let at = self.unfinished.binary_search_by_key(&seq, |numbered| numbered.seq).ok()?;
+                let at = self
+                    .unfinished
+                    .binary_search_by_key(&seq, |numbered| numbered.seq)
+                    .ok()?;
                 let event = self.unfinished.remove(at)?.event;
                 self.unfinished_bytes -= event.weight();
                 self.profile.is_inside |= matches!(event, Event::Connect(_));
@@ -144,10 +167,14 @@ impl Edge {
         self.is_paused = false;
         self.keep(|numbered| {
             numbered.again = true;
-            let Event::Message(body) = &numbered.event else { return true };
+            let Event::Message(body) = &numbered.event else {
+                return true;
+            };
             match body.as_text().filter(|_| !raw).and_then(client::read) {
                 Some(ClientFrame::Call { id, .. }) => {
-                    out.push(ToSocket::Write(client::failure(&id, client::RESTARTED).into()));
+                    out.push(ToSocket::Write(
+                        client::failure(&id, client::RESTARTED).into(),
+                    ));
                     return false;
                 }
                 Some(ClientFrame::Write { .. } | ClientFrame::Resume { .. }) => {}
@@ -169,6 +196,10 @@ impl Edge {
 
     fn keep(&mut self, stays: impl FnMut(&mut Numbered) -> bool) {
         self.unfinished.retain_mut(stays);
-        self.unfinished_bytes = self.unfinished.iter().map(|numbered| numbered.event.weight()).sum();
+        self.unfinished_bytes = self
+            .unfinished
+            .iter()
+            .map(|numbered| numbered.event.weight())
+            .sum();
     }
 }

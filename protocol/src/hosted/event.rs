@@ -39,7 +39,9 @@ impl Body {
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         match std::str::from_utf8(bytes) {
-            Ok(text) if text.len() <= Sizes::OF_OLDER_NODES.frame_bytes_max() / 8 => Self::Text(text.into()),
+            Ok(text) if text.len() <= Sizes::OF_OLDER_NODES.frame_bytes_max() / 8 => {
+                Self::Text(text.into())
+            }
             _ => Self::Binary(bytes.to_vec()),
         }
     }
@@ -117,7 +119,12 @@ impl Closed {
     /// A connection that ended without a close frame.
     #[must_use]
     pub const fn abnormal() -> Self {
-        Self { code: 1006, reason: String::new(), clean: false, is_error: false }
+        Self {
+            code: 1006,
+            reason: String::new(),
+            clean: false,
+            is_error: false,
+        }
     }
 }
 
@@ -179,7 +186,10 @@ pub enum Event {
 const OWN_BYTES: usize = 200;
 
 pub(super) fn weight_of(headers: &Headers) -> usize {
-    headers.iter().map(|(name, value)| name.len() + value.len()).sum()
+    headers
+        .iter()
+        .map(|(name, value)| name.len() + value.len())
+        .sum()
 }
 
 impl Event {
@@ -191,9 +201,12 @@ impl Event {
             Self::Message(body) => body.as_bytes().len(),
             Self::Write(json) | Self::Task(json) | Self::Notice(_, json) => json.as_bytes().len(),
             Self::Call { method, args, .. } => method.len() + args.as_bytes().len(),
-            Self::AgentCall { method, args, clone, .. } => {
-                method.len() + args.as_bytes().len() + clone.as_ref().map_or(0, String::len)
-            }
+            Self::AgentCall {
+                method,
+                args,
+                clone,
+                ..
+            } => method.len() + args.as_bytes().len() + clone.as_ref().map_or(0, String::len),
             Self::Timer(firing) => firing.timer.payload.as_bytes().len(),
             Self::Closed(closed) => closed.reason.len(),
             Self::Request(request) => {

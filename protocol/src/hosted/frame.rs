@@ -60,7 +60,17 @@ pub struct Class {
 
 /// Who may connect to a class, from the most open rule to the strictest.
 #[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    utoipa::ToSchema,
 )]
 #[schema(as = AgentClassAccess)]
 #[serde(rename_all = "snake_case")]
@@ -145,7 +155,11 @@ pub enum InstanceFrame {
         from: Option<u64>,
     },
     /// Closes a client's connection.
-    Close { client: u64, code: u16, reason: String },
+    Close {
+        client: u64,
+        code: u16,
+        reason: String,
+    },
     /// Partial output of an event.
     Part { event: u64, given: EventOutput },
     /// An event has finished.
@@ -299,8 +313,18 @@ impl<'a> ToHost<'a> {
     #[must_use]
     pub fn answer(q: u64, answer: &'a Answer) -> Self {
         match answer {
-            Ok(value) => Self::Answer { q, value: value.clone(), error: None, retry: false },
-            Err(problem) => Self::Answer { q, value: None, error: Some(&problem.why), retry: problem.retry },
+            Ok(value) => Self::Answer {
+                q,
+                value: value.clone(),
+                error: None,
+                retry: false,
+            },
+            Err(problem) => Self::Answer {
+                q,
+                value: None,
+                error: Some(&problem.why),
+                retry: problem.retry,
+            },
         }
     }
 

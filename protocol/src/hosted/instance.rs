@@ -210,8 +210,21 @@ impl Instance {
     pub fn due_ms(&self) -> Option<u64> {
         let retry = Some(self.retry_at_ms).filter(|at| *at > self.now_ms);
         let mixed_up = self.mixed_up.front().map(|(at, _)| *at);
-        let absent = self.absent.front().filter(|_| self.is_owner).map(|(at, _)| *at);
-        [retry, self.stop_due_ms(), self.queue.due_ms(), mixed_up, absent].into_iter().flatten().min()
+        let absent = self
+            .absent
+            .front()
+            .filter(|_| self.is_owner)
+            .map(|(at, _)| *at);
+        [
+            retry,
+            self.stop_due_ms(),
+            self.queue.due_ms(),
+            mixed_up,
+            absent,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Applies an input and returns its effects.
@@ -224,7 +237,9 @@ impl Instance {
             Input::Placed(placement) => self.placed(placement),
             Input::HostsChanged => self.is_seeking = false,
             Input::Host(start, news) if start == current => self.hear_of_host(news),
-            Input::InstanceFrame(start, spoken, bytes) if start == current => self.hear(spoken, bytes),
+            Input::InstanceFrame(start, spoken, bytes) if start == current => {
+                self.hear(spoken, bytes)
+            }
             Input::Answered(start, question, answer) if start == current => {
                 self.run.calls -= 1;
                 self.tell(&ToHost::answer(question, &answer));
@@ -282,16 +297,29 @@ impl Instance {
 
     /// The current start number; 0, which is never assigned, while asleep.
     fn start(&self) -> u64 {
-        self.placement.as_ref().map_or(0, |placement| placement.start)
+        self.placement
+            .as_ref()
+            .map_or(0, |placement| placement.start)
     }
 
     fn class_is(&self, what: impl FnOnce(&Class) -> bool) -> bool {
-        self.placement.as_ref().is_some_and(|placement| what(&placement.class))
+        self.placement
+            .as_ref()
+            .is_some_and(|placement| what(&placement.class))
     }
 
     fn order(&mut self, order: HostOrder) {
-        if let Some(Placement { node, session, start, .. }) = self.placement.as_deref() {
-            self.out.push(Effect::Send(node.clone(), Relayed::Host(session.clone(), *start, order)));
+        if let Some(Placement {
+            node,
+            session,
+            start,
+            ..
+        }) = self.placement.as_deref()
+        {
+            self.out.push(Effect::Send(
+                node.clone(),
+                Relayed::Host(session.clone(), *start, order),
+            ));
         }
     }
 

@@ -72,7 +72,10 @@ impl Link {
         }
         while self.acked < got {
             self.acked += 1;
-            self.unacked_bytes -= self.unacked.pop_front().map_or(0, |frame| frame.as_bytes().len());
+            self.unacked_bytes -= self
+                .unacked
+                .pop_front()
+                .map_or(0, |frame| frame.as_bytes().len());
             self.written = self.written.saturating_sub(1);
         }
         true
@@ -105,7 +108,9 @@ mod tests {
     fn nothing_is_lost_or_doubled_however_often_the_connection_is_cut() {
         let mut random = 7_u64;
         let mut next = |bound: u64| {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            random = random
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             (random >> 33) % bound
         };
         let (mut one, mut other) = (Link::default(), Link::default());

@@ -8,9 +8,11 @@ const CLASS_BYTES_MAX: usize = 128;
 const NAME_BYTES_MAX: usize = 1_024;
 
 /// The error for an invalid class name.
-pub const CLASS_RULE: &str = "a class name must have 1 to 128 letters, digits, hyphens or underscores";
+pub const CLASS_RULE: &str =
+    "a class name must have 1 to 128 letters, digits, hyphens or underscores";
 /// The error for an invalid instance name.
-pub const INSTANCE_RULE: &str = "an agent name must have 1 to 1024 bytes without control characters";
+pub const INSTANCE_RULE: &str =
+    "an agent name must have 1 to 1024 bytes without control characters";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key {
@@ -31,7 +33,9 @@ impl std::fmt::Display for Key {
 pub fn class(name: &str) -> Option<SmolStr> {
     let is_name = !name.is_empty()
         && name.len() <= CLASS_BYTES_MAX
-        && name.chars().all(|letter| letter.is_alphanumeric() || matches!(letter, '-' | '_' | '$'));
+        && name
+            .chars()
+            .all(|letter| letter.is_alphanumeric() || matches!(letter, '-' | '_' | '$'));
     let class = kebab(name);
     (is_name && !class.is_empty()).then(|| class.into())
 }
@@ -48,7 +52,11 @@ fn kebab(name: &str) -> String {
             letter => out.push(letter),
         }
     }
-    let out = if name.starts_with(|first: char| first.is_ascii_uppercase()) { &out[1..] } else { &out };
+    let out = if name.starts_with(|first: char| first.is_ascii_uppercase()) {
+        &out[1..]
+    } else {
+        &out
+    };
     out.strip_suffix('-').unwrap_or(out).to_owned()
 }
 
@@ -85,7 +93,9 @@ mod tests {
     fn instances_may_be_called_anything_that_can_be_seen() {
         assert!(instance("Räume für alle / 1").is_some());
         assert!(
-            [String::new(), "a\nb".into(), "a".repeat(1_025)].iter().all(|name| instance(name).is_none())
+            [String::new(), "a\nb".into(), "a".repeat(1_025)]
+                .iter()
+                .all(|name| instance(name).is_none())
         );
     }
 }

@@ -76,7 +76,11 @@ pub struct Inquiry {
 
 impl From<Event> for Inquiry {
     fn from(event: Event) -> Self {
-        Self { event, props: None, again: false }
+        Self {
+            event,
+            props: None,
+            again: false,
+        }
     }
 }
 

@@ -14,9 +14,15 @@ pub struct Sizes {
 
 impl Sizes {
     /// What nodes without these settings take. They hold while a cluster has such a node.
-    pub const OF_OLDER_NODES: Self = Self { message_bytes_max: MIB, database_bytes_max: 10 * MIB };
+    pub const OF_OLDER_NODES: Self = Self {
+        message_bytes_max: MIB,
+        database_bytes_max: 10 * MIB,
+    };
     /// For a frame that another node has checked, perhaps under other settings.
-    pub const UNCHECKED: Self = Self { message_bytes_max: usize::MAX, database_bytes_max: usize::MAX };
+    pub const UNCHECKED: Self = Self {
+        message_bytes_max: usize::MAX,
+        database_bytes_max: usize::MAX,
+    };
 
     #[must_use]
     pub const fn of(limits: &Limits) -> Self {

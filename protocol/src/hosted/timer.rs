@@ -90,7 +90,10 @@ pub struct Timer {
     pub queue: bool,
 }
 
-#[allow(clippy::cast_possible_truncation, reason = "a time beyond all times is the last there is")]
+#[allow(
+    clippy::cast_possible_truncation,
+    reason = "a time beyond all times is the last there is"
+)]
 fn whole_ms(ms: f64) -> i64 {
     ms.round() as i64
 }
@@ -98,26 +101,46 @@ fn whole_ms(ms: f64) -> i64 {
 impl Timer {
     /// Builds a timer, or says why the request is invalid. `id` is used if the request has none.
     pub fn new(wish: TimerRequest, now: Timestamp, id: SmolStr) -> Result<Self, String> {
-        let TimerRequest { call, payload, at, after_s, every_s, cron, id: named, attempts, queue, .. } = wish;
+        let TimerRequest {
+            call,
+            payload,
+            at,
+            after_s,
+            every_s,
+            cron,
+            id: named,
+            attempts,
+            queue,
+            ..
+        } = wish;
         let id = named.unwrap_or(id);
         let no_payload = payload.is_none();
         let payload = payload.unwrap_or_else(Json::null);
-        if [&*id, &*call].iter().any(|name| name.is_empty() || name.len() > NAME_BYTES_MAX) {
-            return Err(format!("a timer's name and method name must each have 1 to {NAME_BYTES_MAX} bytes"));
+        if [&*id, &*call]
+            .iter()
+            .any(|name| name.is_empty() || name.len() > NAME_BYTES_MAX)
+        {
+            return Err(format!(
+                "a timer's name and method name must each have 1 to {NAME_BYTES_MAX} bytes"
+            ));
         }
         if payload.as_bytes().len() > PAYLOAD_BYTES_MAX {
-            return Err(format!("a timer's payload must be at most {PAYLOAD_BYTES_MAX} bytes"));
+            return Err(format!(
+                "a timer's payload must be at most {PAYLOAD_BYTES_MAX} bytes"
+            ));
         }
         let at = match (at, after_s, every_s, cron.as_deref()) {
             (None, None, None, None) if queue => now.unix_ms(),
             (Some(at), None, None, None) => whole_ms(at),
-            (None, Some(after), None, None) if after <= AFTER_S_MAX => {
-                now.unix_ms().saturating_add(whole_ms(after.max(0.0) * 1_000.0))
-            }
+            (None, Some(after), None, None) if after <= AFTER_S_MAX => now
+                .unix_ms()
+                .saturating_add(whole_ms(after.max(0.0) * 1_000.0)),
             (None, None, Some(every), None) if every > 0.0 && every <= EVERY_S_MAX => {
                 now.unix_ms() + whole_ms(every * 1_000.0).max(1)
             }
-            (None, None, None, Some(cron)) if cron.len() <= NAME_BYTES_MAX => next_by(cron, now)?.unix_ms(),
+            (None, None, None, Some(cron)) if cron.len() <= NAME_BYTES_MAX => {
+                next_by(cron, now)?.unix_ms()
+            }
             _ => {
                 return Err(
                     "a timer requires a time, a delay, an interval or a cron expression. Set exactly \
@@ -128,7 +151,10 @@ impl Timer {
         };
         let attempts = attempts.unwrap_or(ATTEMPTS).clamp(1, ATTEMPTS_MAX);
         let pause_ms = wish.pause_ms.unwrap_or(PAUSE_MS).min(PAUSE_LIMIT_MS);
-        let pause_max_ms = wish.pause_max_ms.unwrap_or(PAUSE_MAX_MS).clamp(pause_ms, PAUSE_LIMIT_MS);
+        let pause_max_ms = wish
+            .pause_max_ms
+            .unwrap_or(PAUSE_MAX_MS)
+            .clamp(pause_ms, PAUSE_LIMIT_MS);
         Ok(Self {
             id,
             call,
@@ -148,7 +174,11 @@ impl Timer {
     /// The backoff after this attempt fails.
     #[must_use]
     pub fn pause_after_ms(&self, attempt: u32) -> u64 {
-        Backoff { first_ms: self.pause_ms, max_ms: self.pause_max_ms }.delay_ms(attempt.saturating_sub(1))
+        Backoff {
+            first_ms: self.pause_ms,
+            max_ms: self.pause_max_ms,
+        }
+        .delay_ms(attempt.saturating_sub(1))
     }
 
     #[must_use]
@@ -163,7 +193,13 @@ impl Timer {
         let kind = [u8::from(self.queue), u8::from(self.after_s.is_some())];
         let cron = self.cron.as_deref().unwrap_or_default().trim();
         let every = self.every_s.unwrap_or_default().to_be_bytes();
-        idempotency::hash(&[self.call.as_bytes(), self.payload.as_bytes(), cron.as_bytes(), &every, &kind])
+        idempotency::hash(&[
+            self.call.as_bytes(),
+            self.payload.as_bytes(),
+            cron.as_bytes(),
+            &every,
+            &kind,
+        ])
     }
 
     /// The timer's next occurrence, if it recurs. Missed runs are skipped.
@@ -201,7 +237,11 @@ mod tests {
         assert_eq!(at(r#"{"call":"a","after_s":0.5}"#), 500);
         assert_eq!(at(r#"{"call":"a","every_s":60}"#), 60_000);
         assert_eq!(at(r#"{"call":"a","cron":" 30 12 * * * "}"#), 1_800_000);
-        assert_eq!(at(r#"{"call":"a","after_s":-1}"#), 0, "what is overdue runs at once");
+        assert_eq!(
+            at(r#"{"call":"a","after_s":-1}"#),
+            0,
+            "what is overdue runs at once"
+        );
         for wrong in [
             "{}",
             r#"{"call":"a"}"#,
@@ -223,16 +263,27 @@ mod tests {
         assert_eq!(every.after_run(late).unwrap().at, NOON + 180_000);
         let cron = timer(r#"{"call":"a","cron":"* * * * *"}"#).unwrap();
         assert_eq!(cron.after_run(late).unwrap().at, NOON + 180_000);
-        assert_eq!(timer(r#"{"call":"a","after_s":1}"#).unwrap().after_run(late), None);
+        assert_eq!(
+            timer(r#"{"call":"a","after_s":1}"#)
+                .unwrap()
+                .after_run(late),
+            None
+        );
     }
 
     #[test]
     fn timers_are_alike_that_do_the_same_in_the_same_rhythm() {
         let like = |text: &str| timer(text).unwrap().likeness();
         let one = like(r#"{"call":"a","cron":"* * * * *","id":"x"}"#);
-        assert_eq!(one, like(r#"{"call":"a","cron":"* * * * * ","payload":null}"#));
+        assert_eq!(
+            one,
+            like(r#"{"call":"a","cron":"* * * * * ","payload":null}"#)
+        );
         assert_ne!(one, like(r#"{"call":"a","cron":"* * * * *","payload":1}"#));
-        assert_ne!(like(r#"{"call":"a","every_s":1}"#), like(r#"{"call":"a","every_s":2}"#));
+        assert_ne!(
+            like(r#"{"call":"a","every_s":1}"#),
+            like(r#"{"call":"a","every_s":2}"#)
+        );
     }
 
     #[test]

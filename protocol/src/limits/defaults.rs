@@ -212,7 +212,8 @@ impl Limits {
     /// The open questions of a task, those of its descendants included.
     #[must_use]
     pub const fn questions_per_task_max(&self) -> usize {
-        self.waits_per_task_max.saturating_mul(self.questions_per_wait_max)
+        self.waits_per_task_max
+            .saturating_mul(self.questions_per_wait_max)
     }
 
     /// Adjusts the limits that are still at their defaults to those that were changed, so that one setting is enough to
@@ -251,7 +252,8 @@ impl Limits {
             self.negotiation_terms_bytes_max,
             self.dispute_evidence_bytes_max,
             self.agent_metadata_bytes_max,
-            self.chunk_content_bytes_max.saturating_add(self.chunk_metadata_bytes_max),
+            self.chunk_content_bytes_max
+                .saturating_add(self.chunk_metadata_bytes_max),
             self.task_channel_chunk_bytes_max.saturating_mul(4) / 3,
         ];
         let request = documents
@@ -259,22 +261,35 @@ impl Limits {
             .fold(usual.task_document_bytes_max, usize::max)
             .saturating_add(ENVELOPE_BYTES);
         let event = request.saturating_add(REPEATED_INPUT_BYTES_MAX + ENVELOPE_BYTES);
-        let hosted_frame = self.hosted_message_bytes_max.saturating_mul(2).saturating_add(ENVELOPE_BYTES);
+        let hosted_frame = self
+            .hosted_message_bytes_max
+            .saturating_mul(2)
+            .saturating_add(ENVELOPE_BYTES);
         // Hosted agents wait for room in a queue, so it need not hold several of their frames.
         let queue_for = |message: usize| {
             if message == hosted_frame {
-                event.saturating_mul(4).max(message.saturating_add(message / 2))
+                event
+                    .saturating_mul(4)
+                    .max(message.saturating_add(message / 2))
             } else {
                 message.saturating_mul(4)
             }
         };
         // A queue that was made smaller must still hold one message.
         let queues = [
-            (self.cluster_outbox_bytes_max, usual.cluster_outbox_bytes_max),
-            (self.cluster_redis_queue_bytes_max, usual.cluster_redis_queue_bytes_max),
+            (
+                self.cluster_outbox_bytes_max,
+                usual.cluster_outbox_bytes_max,
+            ),
+            (
+                self.cluster_redis_queue_bytes_max,
+                usual.cluster_redis_queue_bytes_max,
+            ),
         ];
         let changed = queues.into_iter().filter(|(set, usual)| set != usual);
-        let room = changed.map(|(set, _)| set.saturating_sub(self.cluster_window_bytes_max).max(MIB)).min();
+        let room = changed
+            .map(|(set, _)| set.saturating_sub(self.cluster_window_bytes_max).max(MIB))
+            .min();
         follow! {
             hosted_unstored_bytes_max = self.hosted_database_bytes_max.saturating_add(self.hosted_message_bytes_max.saturating_mul(4).max(64 * MIB));
             http_body_bytes_max = request;
@@ -308,13 +323,25 @@ mod tests {
     #[test]
     fn defaults_follow_what_was_changed_and_what_was_set_stays() {
         assert_eq!(followed(|_| ()), Limits::default());
-        let large =
-            followed(|limits| (limits.task_document_bytes_max, limits.message_bytes_max) = (32 * MIB, MIB));
-        assert_eq!([large.http_body_bytes_max, large.message_bytes_max], [33 * MIB, MIB]);
-        assert!(large.cluster_message_bytes_max > 34 * MIB && large.cluster_outbox_bytes_max > 68 * MIB);
+        let large = followed(|limits| {
+            (limits.task_document_bytes_max, limits.message_bytes_max) = (32 * MIB, MIB)
+        });
+        assert_eq!(
+            [large.http_body_bytes_max, large.message_bytes_max],
+            [33 * MIB, MIB]
+        );
+        assert!(
+            large.cluster_message_bytes_max > 34 * MIB && large.cluster_outbox_bytes_max > 68 * MIB
+        );
         let narrow = followed(|limits| limits.cluster_outbox_bytes_max = 5 * MIB);
-        assert_eq!(narrow.cluster_message_bytes_max + narrow.cluster_window_bytes_max, 5 * MIB);
+        assert_eq!(
+            narrow.cluster_message_bytes_max + narrow.cluster_window_bytes_max,
+            5 * MIB
+        );
         let slow = Rate::per_second(5, 5);
-        assert_eq!(followed(|limits| limits.chunks_per_stream = slow).owned_chunks_per_stream, slow);
+        assert_eq!(
+            followed(|limits| limits.chunks_per_stream = slow).owned_chunks_per_stream,
+            slow
+        );
     }
 }

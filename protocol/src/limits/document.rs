@@ -10,6 +10,10 @@ pub fn check_document(document: &Json, field: &'static str, limit: Limit) -> Res
     if bytes <= limit.value {
         return Ok(());
     }
-    Err(Refusal::field(ErrorCode::InvalidPayload, field, format!("is too large, with {bytes} bytes of JSON"))
-        .at(&limit))
+    Err(Refusal::field(
+        ErrorCode::InvalidPayload,
+        field,
+        format!("is too large, with {bytes} bytes of JSON"),
+    )
+    .at(&limit))
 }

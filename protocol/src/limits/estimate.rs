@@ -93,31 +93,48 @@ mod tests {
     use super::*;
 
     fn estimate(counted: u64, added: u64) -> Estimate {
-        Estimate { counted, added, expires_at_ms: 1_000, paused_until_ms: 0 }
+        Estimate {
+            counted,
+            added,
+            expires_at_ms: 1_000,
+            paused_until_ms: 0,
+        }
     }
 
     #[test]
     fn an_amount_fits_up_to_and_including_the_limit() {
-        assert_eq!([30, 31].map(|more| estimate(60, 10).fits(more, 100)), [true, false]);
+        assert_eq!(
+            [30, 31].map(|more| estimate(60, 10).fits(more, 100)),
+            [true, false]
+        );
     }
 
     #[test]
     fn the_limit_is_near_after_a_quarter_of_the_remaining_room() {
-        assert_eq!([6, 7].map(|more| estimate(60, 4).is_near(more, 100)), [false, true]);
+        assert_eq!(
+            [6, 7].map(|more| estimate(60, 4).is_near(more, 100)),
+            [false, true]
+        );
         assert!(estimate(120, 0).is_near(1, 100));
     }
 
     #[test]
     fn a_count_is_needed_at_first_and_when_the_last_one_expires() {
         assert!(Estimate::default().needs_count(false, 0));
-        assert_eq!([999, 1_000].map(|now_ms| estimate(0, 0).needs_count(false, now_ms)), [false, true]);
+        assert_eq!(
+            [999, 1_000].map(|now_ms| estimate(0, 0).needs_count(false, now_ms)),
+            [false, true]
+        );
     }
 
     #[test]
     fn a_slow_count_postpones_the_next_one_but_not_past_the_expiry() {
         let mut estimate = estimate(0, 0);
         estimate.pause_after_count(20, 100);
-        assert_eq!([299, 300].map(|now_ms| estimate.needs_count(true, now_ms)), [false, true]);
+        assert_eq!(
+            [299, 300].map(|now_ms| estimate.needs_count(true, now_ms)),
+            [false, true]
+        );
         estimate.pause_after_count(500, 600);
         assert!(estimate.needs_count(true, 1_000));
     }

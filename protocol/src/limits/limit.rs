@@ -17,7 +17,10 @@ pub struct Limit<T = usize> {
 #[macro_export]
 macro_rules! limit {
     ($limits:expr, $field:ident) => {
-        $crate::limits::Limit { setting: concat!("limits.", stringify!($field)), value: $limits.$field }
+        $crate::limits::Limit {
+            setting: concat!("limits.", stringify!($field)),
+            value: $limits.$field,
+        }
     };
 }
 
@@ -45,8 +48,13 @@ impl Refusal {
     /// Names the limit that was met, in the message and as the details `setting` and `limit`.
     #[must_use]
     pub fn at<T: Display + Serialize>(self, limit: &Limit<T>) -> Self {
-        let message = Some(format!("{} ({limit})", self.sentence().trim_end_matches('.')));
-        Self { message, ..self }.with("setting", limit.setting).with("limit", &limit.value)
+        let message = Some(format!(
+            "{} ({limit})",
+            self.sentence().trim_end_matches('.')
+        ));
+        Self { message, ..self }
+            .with("setting", limit.setting)
+            .with("limit", &limit.value)
     }
 }
 
@@ -54,7 +62,12 @@ impl Limit {
     /// The refusal of a field that has more than this limit allows, counted in `unit`.
     #[must_use]
     pub fn passed_by(&self, code: ErrorCode, field: &'static str, unit: &str) -> Refusal {
-        Refusal::field(code, field, format!("must have at most {} {unit}", self.value)).at(self)
+        Refusal::field(
+            code,
+            field,
+            format!("must have at most {} {unit}", self.value),
+        )
+        .at(self)
     }
 
     /// The refusal of a text field that is empty or longer than this limit allows.

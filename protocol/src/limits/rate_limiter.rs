@@ -17,19 +17,31 @@ pub struct Rate {
 impl Rate {
     #[must_use]
     pub const fn per_second(tokens: u32, burst: u32) -> Self {
-        Self { tokens, period_ms: 1_000, burst }
+        Self {
+            tokens,
+            period_ms: 1_000,
+            burst,
+        }
     }
 
     /// The burst equals a full minute's tokens.
     #[must_use]
     pub const fn per_minute(tokens: u32) -> Self {
-        Self { tokens, period_ms: 60_000, burst: tokens }
+        Self {
+            tokens,
+            period_ms: 60_000,
+            burst: tokens,
+        }
     }
 }
 
 impl std::fmt::Display for Rate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} in {} ms, with bursts of {}", self.tokens, self.period_ms, self.burst)
+        write!(
+            f,
+            "{} in {} ms, with bursts of {}",
+            self.tokens, self.period_ms, self.burst
+        )
     }
 }
 
@@ -46,7 +58,10 @@ const MILLI: i64 = 1_000;
 impl TokenBucket {
     #[must_use]
     pub fn new(rate: Rate, now_ms: u64) -> Self {
-        Self { milli_tokens: i64::from(rate.burst) * MILLI, refilled_at_ms: now_ms }
+        Self {
+            milli_tokens: i64::from(rate.burst) * MILLI,
+            refilled_at_ms: now_ms,
+        }
     }
 
     /// Takes `cost` tokens.
@@ -72,12 +87,15 @@ impl TokenBucket {
         }
         let missing = self.milli_tokens.abs_diff(wanted);
         let per_period = u64::from(rate.tokens.max(1)) * MILLI.unsigned_abs();
-        (missing * u64::from(rate.period_ms)).div_ceil(per_period).max(1)
+        (missing * u64::from(rate.period_ms))
+            .div_ceil(per_period)
+            .max(1)
     }
 
     /// Refunds tokens taken for work that did not happen.
     pub fn give_back(&mut self, rate: Rate, cost: u32) {
-        self.milli_tokens = (self.milli_tokens + i64::from(cost) * MILLI).min(i64::from(rate.burst) * MILLI);
+        self.milli_tokens =
+            (self.milli_tokens + i64::from(cost) * MILLI).min(i64::from(rate.burst) * MILLI);
     }
 
     /// Charges `cost` tokens that were already spent, going into a debt of at most one burst.
@@ -107,7 +125,10 @@ impl TokenBucket {
             return;
         }
         let gained = i64::try_from(gained).unwrap_or(i64::MAX);
-        self.milli_tokens = self.milli_tokens.saturating_add(gained).min(i64::from(rate.burst) * MILLI);
+        self.milli_tokens = self
+            .milli_tokens
+            .saturating_add(gained)
+            .min(i64::from(rate.burst) * MILLI);
         self.refilled_at_ms = now_ms;
     }
 }
@@ -123,10 +144,17 @@ mod tests {
         let rate = Rate::per_second(10, 20);
         let mut bucket = TokenBucket::new(rate, 0);
         bucket.charge(rate, 25, 0);
-        assert_eq!((bucket.remaining(rate, 0), bucket.take(rate, 1, 0)), (0, Err(600)));
+        assert_eq!(
+            (bucket.remaining(rate, 0), bucket.take(rate, 1, 0)),
+            (0, Err(600))
+        );
         assert_eq!(bucket.take(rate, 1, 600), Ok(()));
         bucket.charge(rate, u32::MAX, 600);
-        assert_eq!(bucket.take(rate, 1, 600), Err(2_100), "one burst of debt and no more");
+        assert_eq!(
+            bucket.take(rate, 1, 600),
+            Err(2_100),
+            "one burst of debt and no more"
+        );
         assert!(bucket.is_full(rate, 4_600));
     }
 

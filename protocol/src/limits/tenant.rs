@@ -25,12 +25,19 @@ impl Tenant {
     pub const OPERATOR: Self = Self::User(UserId::from_bytes([0; 16]));
 
     const fn pick<T: Copy>(self, ownerless: Limit<T>, owned: Limit<T>) -> Limit<T> {
-        if matches!(self, Self::User(_) | Self::EndUser(..)) { owned } else { ownerless }
+        if matches!(self, Self::User(_) | Self::EndUser(..)) {
+            owned
+        } else {
+            ownerless
+        }
     }
 
     #[must_use]
     pub const fn requests(self, limits: &Limits) -> Limit<Rate> {
-        self.pick(limit!(limits, requests_per_credential), limit!(limits, owned_requests_per_credential))
+        self.pick(
+            limit!(limits, requests_per_credential),
+            limit!(limits, owned_requests_per_credential),
+        )
     }
 
     #[must_use]
@@ -43,16 +50,25 @@ impl Tenant {
 
     #[must_use]
     pub const fn socket_messages(self, limits: &Limits) -> Limit<Rate> {
-        self.pick(limit!(limits, messages_per_socket), limit!(limits, owned_messages_per_socket))
+        self.pick(
+            limit!(limits, messages_per_socket),
+            limit!(limits, owned_messages_per_socket),
+        )
     }
 
     #[must_use]
     pub const fn stream_chunks(self, limits: &Limits) -> Limit<Rate> {
-        self.pick(limit!(limits, chunks_per_stream), limit!(limits, owned_chunks_per_stream))
+        self.pick(
+            limit!(limits, chunks_per_stream),
+            limit!(limits, owned_chunks_per_stream),
+        )
     }
 
     #[must_use]
     pub const fn agent_chunks(self, limits: &Limits) -> Limit<Rate> {
-        self.pick(limit!(limits, chunks_per_agent), limit!(limits, owned_chunks_per_agent))
+        self.pick(
+            limit!(limits, chunks_per_agent),
+            limit!(limits, owned_chunks_per_agent),
+        )
     }
 }

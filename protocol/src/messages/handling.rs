@@ -15,7 +15,12 @@ const REASON_CHARS_MAX: usize = 500;
 
 /// The task for a message, if its recipient has a handler for it. The two have the same id.
 #[must_use]
-pub fn task(message: &Message, owner: Option<UserId>, handlers: &Handlers, now: Timestamp) -> Option<Task> {
+pub fn task(
+    message: &Message,
+    owner: Option<UserId>,
+    handlers: &Handlers,
+    now: Timestamp,
+) -> Option<Task> {
     let task = TriggeredTask {
         handler: handlers.for_message(&message.kind)?,
         recipient: message.to,
@@ -35,7 +40,10 @@ pub fn task(message: &Message, owner: Option<UserId>, handlers: &Handlers, now: 
 #[must_use]
 pub fn verdict(task: &Task) -> Option<(MessageId, Verdict)> {
     let (record, ended_at) = (task.queue.as_ref()?, task.ended_at?);
-    let message = record.trigger.filter(|trigger| ended_at < trigger.expires_at)?.message_id?;
+    let message = record
+        .trigger
+        .filter(|trigger| ended_at < trigger.expires_at)?
+        .message_id?;
     let reason = match task.status {
         TaskStatus::Completed => return Some((message, Verdict::Acknowledged)),
         TaskStatus::Cancelled => Some("the handler was cancelled".into()),
@@ -43,6 +51,7 @@ pub fn verdict(task: &Task) -> Option<(MessageId, Verdict)> {
         _ if record.is_dead_letter => Some("the handler has failed".into()),
         _ => task.error.as_ref().and_then(error_reason),
     };
-    let printable = |reason: String| cut_middle(&reason, REASON_CHARS_MAX).replace(char::is_control, " ");
+    let printable =
+        |reason: String| cut_middle(&reason, REASON_CHARS_MAX).replace(char::is_control, " ");
     Some((message, Verdict::Rejected(reason.map(printable))))
 }

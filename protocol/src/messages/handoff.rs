@@ -110,7 +110,12 @@ impl Handoff {
     ///
     /// # Errors
     /// `handoff_not_active` with the state, if the recipient answered differently or the task has ended.
-    pub fn answered(&self, answer: &Answer, task: &Task, now: Timestamp) -> Result<Option<Self>, Refusal> {
+    pub fn answered(
+        &self,
+        answer: &Answer,
+        task: &Task,
+        now: Timestamp,
+    ) -> Result<Option<Self>, Refusal> {
         let said_before = match answer {
             Answer::Accept => self.accepted_at.is_some(),
             Answer::Decline(_) => self.declined_at.is_some(),
@@ -120,10 +125,15 @@ impl Handoff {
         }
         self.must_be(HandoffState::Pending, task)?;
         Ok(Some(match answer {
-            Answer::Accept => Self { accepted_at: Some(now), ..self.clone() },
-            Answer::Decline(reason) => {
-                Self { declined_at: Some(now), reason: reason.clone(), ..self.clone() }
-            }
+            Answer::Accept => Self {
+                accepted_at: Some(now),
+                ..self.clone()
+            },
+            Answer::Decline(reason) => Self {
+                declined_at: Some(now),
+                reason: reason.clone(),
+                ..self.clone()
+            },
         }))
     }
 
@@ -140,8 +150,14 @@ impl Handoff {
             .as_ref()
             .is_some_and(|context| context.as_bytes().len() > limits.task_metadata_bytes_max);
         let context = self.context.as_ref().filter(|_| !context_omitted);
-        task.metadata = Some(Json::of(&Metadata { handoff_id: self.message, context, context_omitted }));
-        task.queue.iter_mut().for_each(|record| record.handoff = Some(HandoffStage::Accepted));
+        task.metadata = Some(Json::of(&Metadata {
+            handoff_id: self.message,
+            context,
+            context_omitted,
+        }));
+        task.queue
+            .iter_mut()
+            .for_each(|record| record.handoff = Some(HandoffStage::Accepted));
         self.accepted_at = Some(self.created_at);
     }
 
@@ -151,12 +167,18 @@ impl Handoff {
         if state == wanted {
             return Ok(());
         }
-        Err(Refusal::wrong_status(ErrorCode::HandoffNotActive, state.as_str()))
+        Err(Refusal::wrong_status(
+            ErrorCode::HandoffNotActive,
+            state.as_str(),
+        ))
     }
 
     #[must_use]
     pub fn sender_view<'a>(&'a self, task: &'a Task) -> HandoffView<'a> {
-        HandoffView { task: task.client_view(), ..self.view(task) }
+        HandoffView {
+            task: task.client_view(),
+            ..self.view(task)
+        }
     }
 
     /// The recipient's view.
@@ -192,7 +214,12 @@ impl Handoff {
             reason: Option<&'a str>,
         }
         let (state, reason) = (self.state(task), self.reason.as_deref());
-        Json::of(&Update { id: self.message, state, task_id: self.task, reason })
+        Json::of(&Update {
+            id: self.message,
+            state,
+            task_id: self.task,
+            reason,
+        })
     }
 }
 
@@ -248,7 +275,9 @@ pub struct HandoffTask {
 
 /// Prefixes the error's field with `payload.`, to match the sender's request.
 fn in_payload(refusal: Refusal) -> Refusal {
-    let Some(field) = refusal.field.clone() else { return refusal };
+    let Some(field) = refusal.field.clone() else {
+        return refusal;
+    };
     refusal.named(format!("payload.{field}"))
 }
 
@@ -280,8 +309,13 @@ impl HandoffRequest {
 
     /// The referenced tasks of the sender, each with its field name.
     pub fn tasks(&self) -> impl Iterator<Item = (&'static str, TaskId)> {
-        let named = [("payload.task_id", self.task_id), ("payload.parent_task_id", self.parent_task_id)];
-        named.into_iter().filter_map(|(field, id)| Some((field, id?)))
+        let named = [
+            ("payload.task_id", self.task_id),
+            ("payload.parent_task_id", self.parent_task_id),
+        ];
+        named
+            .into_iter()
+            .filter_map(|(field, id)| Some((field, id?)))
     }
 
     /// Checks that the recipient has the required capabilities and that of `task`. A task forwarded by id may have any
@@ -382,7 +416,9 @@ mod tests {
             status,
             input: serde_json::from_str(r#"{ "a" : 1.0 }"#).unwrap(),
             max_price: Amount::parse("1").ok(),
-            ..TaskBuilder::new(TaskId::new(at(1), [7; 10]), agent(1)).created_at(at(1)).direct(provider)
+            ..TaskBuilder::new(TaskId::new(at(1), [7; 10]), agent(1))
+                .created_at(at(1))
+                .direct(provider)
         }
     }
 
@@ -391,9 +427,16 @@ mod tests {
     }
 
     fn handoff() -> Handoff {
-        let request = read(r#"{"task":{"capability":"code"},"price":"2","context":{ "x" : 1e2 }}"#).unwrap();
+        let request =
+            read(r#"{"task":{"capability":"code"},"price":"2","context":{ "x" : 1e2 }}"#).unwrap();
         let task = TaskId::new(at(1), [7; 10]);
-        request.handoff(MessageId::new(at(1), [1; 10]), task, agent(1), agent(2), at(1))
+        request.handoff(
+            MessageId::new(at(1), [1; 10]),
+            task,
+            agent(1),
+            agent(2),
+            at(1),
+        )
     }
 
     /// A handoff's state follows its task's, and whether the handoff was accepted.
@@ -401,8 +444,14 @@ mod tests {
     fn a_handoff_is_where_its_task_is() {
         use HandoffState::{Accepted, Completed, Declined, Failed, Pending};
         let open = handoff();
-        let accepted = Handoff { accepted_at: Some(at(2)), ..open.clone() };
-        let declined = Handoff { declined_at: Some(at(2)), ..open.clone() };
+        let accepted = Handoff {
+            accepted_at: Some(at(2)),
+            ..open.clone()
+        };
+        let declined = Handoff {
+            declined_at: Some(at(2)),
+            ..open.clone()
+        };
         for (status, states) in [
             (TaskStatus::Pending, [Pending, Accepted, Declined]),
             (TaskStatus::InProgress, [Pending, Accepted, Declined]),
@@ -411,8 +460,13 @@ mod tests {
             (TaskStatus::Cancelled, [Failed, Failed, Declined]),
         ] {
             let of = |handoff: &Handoff| handoff.state(&task(status, agent(2)));
-            assert_eq!([of(&open), of(&accepted), of(&declined)], states, "{status:?}");
-            let elsewhere = [&open, &accepted].map(|handoff| handoff.state(&task(status, agent(3))));
+            assert_eq!(
+                [of(&open), of(&accepted), of(&declined)],
+                states,
+                "{status:?}"
+            );
+            let elsewhere =
+                [&open, &accepted].map(|handoff| handoff.state(&task(status, agent(3))));
             assert_eq!(elsewhere, [Failed, Failed], "given to another: {status:?}");
         }
     }
@@ -422,18 +476,52 @@ mod tests {
     fn an_answer_is_given_once() {
         let pending = task(TaskStatus::Pending, agent(2));
         let no = Answer::decline(Some("busy".into()), &Limits::default()).unwrap();
-        let accepted = handoff().answered(&Answer::Accept, &pending, at(5)).unwrap().unwrap();
-        assert_eq!((accepted.accepted_at, accepted.declined_at), (Some(at(5)), None));
-        assert_eq!(accepted.answered(&Answer::Accept, &pending, at(6)), Ok(None));
+        let accepted = handoff()
+            .answered(&Answer::Accept, &pending, at(5))
+            .unwrap()
+            .unwrap();
+        assert_eq!(
+            (accepted.accepted_at, accepted.declined_at),
+            (Some(at(5)), None)
+        );
+        assert_eq!(
+            accepted.answered(&Answer::Accept, &pending, at(6)),
+            Ok(None)
+        );
         let refusal = accepted.answered(&no, &pending, at(6)).unwrap_err();
-        assert_eq!((refusal.code, refusal.status), (ErrorCode::HandoffNotActive, Some("accepted")));
+        assert_eq!(
+            (refusal.code, refusal.status),
+            (ErrorCode::HandoffNotActive, Some("accepted"))
+        );
         let declined = handoff().answered(&no, &pending, at(5)).unwrap().unwrap();
-        assert_eq!((declined.declined_at, declined.reason.as_deref()), (Some(at(5)), Some("busy")));
-        assert_eq!(declined.answered(&Answer::Decline(None), &pending, at(6)), Ok(None));
-        assert_eq!(declined.answered(&Answer::Accept, &pending, at(6)).unwrap_err().status, Some("declined"));
+        assert_eq!(
+            (declined.declined_at, declined.reason.as_deref()),
+            (Some(at(5)), Some("busy"))
+        );
+        assert_eq!(
+            declined.answered(&Answer::Decline(None), &pending, at(6)),
+            Ok(None)
+        );
+        assert_eq!(
+            declined
+                .answered(&Answer::Accept, &pending, at(6))
+                .unwrap_err()
+                .status,
+            Some("declined")
+        );
         let over = task(TaskStatus::Cancelled, agent(2));
-        assert_eq!(handoff().answered(&Answer::Accept, &over, at(6)).unwrap_err().status, Some("failed"));
-        assert_eq!(accepted.answered(&Answer::Accept, &over, at(6)), Ok(None), "it was said before");
+        assert_eq!(
+            handoff()
+                .answered(&Answer::Accept, &over, at(6))
+                .unwrap_err()
+                .status,
+            Some("failed")
+        );
+        assert_eq!(
+            accepted.answered(&Answer::Accept, &over, at(6)),
+            Ok(None),
+            "it was said before"
+        );
         let long = Some("x".repeat(Limits::default().message_reason_chars_max + 1));
         assert!(Answer::decline(long, &Limits::default()).is_err());
     }
@@ -448,15 +536,38 @@ mod tests {
         ))
         .unwrap();
         assert_eq!(request.parent(), Some(id));
-        assert_eq!(request.tasks().collect::<Vec<_>>(), [("payload.task_id", id)]);
+        assert_eq!(
+            request.tasks().collect::<Vec<_>>(),
+            [("payload.task_id", id)]
+        );
         let refusal = request.check_recipient(&["b".into()]).unwrap_err();
-        assert_eq!(refusal.response().as_str(), r#"{"reason":"capability_mismatch","missing":["a","c"]}"#);
-        assert_eq!(request.check_recipient(&["C".into(), "b".into(), "A".into()]), Ok(()));
+        assert_eq!(
+            refusal.response().as_str(),
+            r#"{"reason":"capability_mismatch","missing":["a","c"]}"#
+        );
+        assert_eq!(
+            request.check_recipient(&["C".into(), "b".into(), "A".into()]),
+            Ok(())
+        );
         let named = task(TaskStatus::InProgress, agent(1));
-        let new = request.new_task(agent(2), Some(&named), &Limits::default()).unwrap();
-        assert_eq!((new.capability.as_str(), new.input, new.max_price), ("code", Some(named.input), None));
-        assert_eq!((new.price, new.provider_agent_id), (Amount::parse("0.5").ok(), Some(agent(2))));
-        let kept = request.handoff(MessageId::new(at(1), [1; 10]), id, agent(1), agent(2), at(1));
+        let new = request
+            .new_task(agent(2), Some(&named), &Limits::default())
+            .unwrap();
+        assert_eq!(
+            (new.capability.as_str(), new.input, new.max_price),
+            ("code", Some(named.input), None)
+        );
+        assert_eq!(
+            (new.price, new.provider_agent_id),
+            (Amount::parse("0.5").ok(), Some(agent(2)))
+        );
+        let kept = request.handoff(
+            MessageId::new(at(1), [1; 10]),
+            id,
+            agent(1),
+            agent(2),
+            at(1),
+        );
         assert_eq!(kept.context.unwrap().as_str(), context);
 
         let other = TaskId::new(at(1), [8; 10]);
@@ -466,10 +577,18 @@ mod tests {
         .unwrap();
         assert_eq!((both.parent(), both.tasks().count()), (Some(other), 2));
         let refusal = both.check_recipient(&["code".into()]).unwrap_err();
-        assert_eq!(refusal.response().as_str(), r#"{"reason":"capability_mismatch","missing":["write"]}"#);
+        assert_eq!(
+            refusal.response().as_str(),
+            r#"{"reason":"capability_mismatch","missing":["write"]}"#
+        );
         assert_eq!(both.check_recipient(&["Write".into()]), Ok(()));
-        let new =
-            both.new_task(agent(2), Some(&task(TaskStatus::Pending, agent(1))), &Limits::default()).unwrap();
+        let new = both
+            .new_task(
+                agent(2),
+                Some(&task(TaskStatus::Pending, agent(1))),
+                &Limits::default(),
+            )
+            .unwrap();
         assert_eq!(
             (new.capability.as_str(), new.input, new.max_price),
             ("write", None, Amount::parse("9").ok())
@@ -482,16 +601,24 @@ mod tests {
                 r#"{"task":{"capability":"a"},"required_capabilities":["a","a"]}"#,
                 "payload.required_capabilities",
             ),
-            (r#"{"task":{"capability":"a"},"price":"1","price":"2"}"#, "payload"),
+            (
+                r#"{"task":{"capability":"a"},"price":"1","price":"2"}"#,
+                "payload",
+            ),
         ] {
             let refusal = read(payload).unwrap_err();
             assert!(
-                refusal.field.as_deref().is_none_or(|said| said.starts_with(field)),
+                refusal
+                    .field
+                    .as_deref()
+                    .is_none_or(|said| said.starts_with(field)),
                 "{payload}: {refusal:?}"
             );
         }
         let blank = read(r#"{"task":{"capability":" "}}"#).unwrap();
-        let refusal = blank.new_task(agent(2), None, &Limits::default()).unwrap_err();
+        let refusal = blank
+            .new_task(agent(2), None, &Limits::default())
+            .unwrap_err();
         assert_eq!(refusal.field.as_deref(), Some("payload.task.capability"));
     }
 
@@ -501,8 +628,12 @@ mod tests {
         let request = read(r#"{"task":{"capability":"write"}}"#).unwrap();
         assert_eq!(request.check_recipient(&[]), Ok(()));
         assert!(request.check_recipient(&["code".into()]).is_err());
-        let strict = read(r#"{"task":{"capability":"write"},"required_capabilities":["code"]}"#).unwrap();
+        let strict =
+            read(r#"{"task":{"capability":"write"},"required_capabilities":["code"]}"#).unwrap();
         let refusal = strict.check_recipient(&[]).unwrap_err();
-        assert_eq!(refusal.response().as_str(), r#"{"reason":"capability_mismatch","missing":["code"]}"#);
+        assert_eq!(
+            refusal.response().as_str(),
+            r#"{"reason":"capability_mismatch","missing":["code"]}"#
+        );
     }
 }

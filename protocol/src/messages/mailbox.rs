@@ -38,7 +38,10 @@ impl Terms {
     /// The acknowledgement timeout after `retries` retries, ±20 % by `chance`. It does not double after the last retry.
     #[must_use]
     pub fn delay_ms(&self, retries: u32, chance: u8) -> u64 {
-        let backoff = Backoff { first_ms: self.first_delay_ms, max_ms: u64::MAX };
+        let backoff = Backoff {
+            first_ms: self.first_delay_ms,
+            max_ms: u64::MAX,
+        };
         backoff.jittered_ms(retries.min(RETRIES_MAX - 1), 80..=120, chance)
     }
 }
@@ -137,7 +140,10 @@ impl Mailbox {
             .under_way
             .iter()
             .filter(|(_, flight)| flight.pushed_ms >= heard_ms)
-            .map(|(seq, flight)| Attempt { seq: *seq, retries: flight.retries })
+            .map(|(seq, flight)| Attempt {
+                seq: *seq,
+                retries: flight.retries,
+            })
             .collect();
         for attempt in &unheard {
             self.drop_flight(attempt.seq);
@@ -169,7 +175,11 @@ impl Mailbox {
     /// In-flight messages after `seq`, oldest first, to replay to a new connection.
     #[must_use]
     pub fn behind(&self, seq: u64, most: usize) -> Vec<u64> {
-        self.under_way.range(seq.saturating_add(1)..).map(|(seq, _)| *seq).take(most).collect()
+        self.under_way
+            .range(seq.saturating_add(1)..)
+            .map(|(seq, _)| *seq)
+            .take(most)
+            .collect()
     }
 
     /// Records a replay to a new connection. It counts no retry and restarts the delays, leaving time to acknowledge.
@@ -177,8 +187,9 @@ impl Mailbox {
         for seq in seqs {
             if let Some(flight) = self.under_way.get_mut(&seq) {
                 flight.pushed_ms = now_ms;
-                flight.due_ms =
-                    flight.due_ms.max(now_ms.saturating_add(self.terms.delay_ms(flight.retries, NO_JITTER)));
+                flight.due_ms = flight
+                    .due_ms
+                    .max(now_ms.saturating_add(self.terms.delay_ms(flight.retries, NO_JITTER)));
             }
         }
     }
@@ -208,7 +219,10 @@ impl Mailbox {
             .under_way
             .iter()
             .filter(|(_, flight)| due(flight) && !is_last(flight))
-            .map(|(seq, flight)| Attempt { seq: *seq, retries: flight.retries })
+            .map(|(seq, flight)| Attempt {
+                seq: *seq,
+                retries: flight.retries,
+            })
             .take(DUE_AT_ONCE)
             .collect();
         if !again.is_empty() {
@@ -223,7 +237,13 @@ impl Mailbox {
         }
         // Messages still due are out of retries, and fail only after activity from the recipient.
         let look_again_ms = now_ms.saturating_add(self.terms.first_delay_ms.max(1));
-        let next = |flight: &UnackedPush| if due(flight) { look_again_ms } else { flight.due_ms };
+        let next = |flight: &UnackedPush| {
+            if due(flight) {
+                look_again_ms
+            } else {
+                flight.due_ms
+            }
+        };
         Step::Wait(self.under_way.values().map(next).min())
     }
 
@@ -281,7 +301,12 @@ impl Mailbox {
         self.paused_until_ms = now_ms.saturating_add(pause_ms);
     }
 
-    fn take(&mut self, found: &[CountedPush], now_ms: u64, mut jitter: impl FnMut() -> u8) -> Vec<usize> {
+    fn take(
+        &mut self,
+        found: &[CountedPush],
+        now_ms: u64,
+        mut jitter: impl FnMut() -> u8,
+    ) -> Vec<usize> {
         let mut pushed = Vec::with_capacity(found.len());
         for (at, counted) in found.iter().enumerate() {
             if self.settled.contains(&counted.id) {
@@ -291,8 +316,12 @@ impl Mailbox {
             pushed.push(at);
             if counted.is_open {
                 let due_ms = now_ms.saturating_add(self.terms.delay_ms(counted.retries, jitter()));
-                let flight =
-                    UnackedPush { id: counted.id, retries: counted.retries, due_ms, pushed_ms: now_ms };
+                let flight = UnackedPush {
+                    id: counted.id,
+                    retries: counted.retries,
+                    due_ms,
+                    pushed_ms: now_ms,
+                };
                 self.under_way.insert(counted.seq, flight);
                 self.places.insert(counted.id, counted.seq);
             }

@@ -90,7 +90,11 @@ impl Verdict {
 
     #[must_use]
     pub fn reason(&self) -> Option<&str> {
-        if let Self::Rejected(reason) = self { reason.as_deref() } else { None }
+        if let Self::Rejected(reason) = self {
+            reason.as_deref()
+        } else {
+            None
+        }
     }
 
     /// A rejection.
@@ -106,8 +110,9 @@ impl Verdict {
         if reason.as_ref().is_none_or(fits) {
             return Ok(Self::Rejected(reason.filter(|reason| !reason.is_empty())));
         }
-        let message =
-            format!("must have at most {chars_max} characters, and must not contain control characters");
+        let message = format!(
+            "must have at most {chars_max} characters, and must not contain control characters"
+        );
         Err(Refusal::field(ErrorCode::InvalidPayload, "reason", message)
             .at(&limit!(limits, message_reason_chars_max)))
     }
@@ -152,7 +157,12 @@ impl Message {
             return self;
         }
         let status = self.status.after_retention(self.guarantee);
-        Self { status, payload: None, signature: None, ..self }
+        Self {
+            status,
+            payload: None,
+            signature: None,
+            ..self
+        }
     }
 
     /// The full view, for sender and recipient.
@@ -351,7 +361,8 @@ pub struct MessageRequest {
 impl MessageRequest {
     /// The validation that needs no lookup of sender or recipient.
     pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
-        let invalid = |field, message| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
+        let invalid =
+            |field, message| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         let chars_max = limits.message_type_chars_max;
         let chars = self.kind.chars().count();
         if chars == 0 || chars > chars_max || self.kind.chars().any(char::is_control) {
@@ -374,9 +385,14 @@ impl MessageRequest {
         if let Some(key) = &self.dedup_key {
             check_key(key, limits)?;
         }
-        let is_signature = |text: &String| text.len() <= SIGNATURE_BYTES_MAX && !text.contains('\0');
+        let is_signature =
+            |text: &String| text.len() <= SIGNATURE_BYTES_MAX && !text.contains('\0');
         if !self.signature.as_ref().is_none_or(is_signature) {
-            return Err(Refusal::field(ErrorCode::InvalidSignature, "signature", "must have 64 bytes"));
+            return Err(Refusal::field(
+                ErrorCode::InvalidSignature,
+                "signature",
+                "must have 64 bytes",
+            ));
         }
         kinds::check(&self.kind, &self.payload)
     }
@@ -387,12 +403,20 @@ impl MessageRequest {
     /// Version 1.0.0 supports only at-most-once delivery.
     pub fn guarantee_under(&self, version: Version) -> Result<Guarantee, Refusal> {
         match self.delivery_guarantee {
-            None if version >= Version::GUARANTEED && self.dedup_key.is_some() => Ok(Guarantee::ExactlyOnce),
-            guarantee if version >= Version::GUARANTEED => Ok(guarantee.unwrap_or(Guarantee::AtLeastOnce)),
+            None if version >= Version::GUARANTEED && self.dedup_key.is_some() => {
+                Ok(Guarantee::ExactlyOnce)
+            }
+            guarantee if version >= Version::GUARANTEED => {
+                Ok(guarantee.unwrap_or(Guarantee::AtLeastOnce))
+            }
             None | Some(Guarantee::AtMostOnce) => Ok(Guarantee::AtMostOnce),
             Some(_) => {
                 let message = format!("protocol version {version} supports only `at_most_once`");
-                Err(Refusal::field(ErrorCode::InvalidPayload, "delivery_guarantee", message))
+                Err(Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    "delivery_guarantee",
+                    message,
+                ))
             }
         }
     }
@@ -401,7 +425,11 @@ impl MessageRequest {
     pub fn version(&self) -> Result<Option<Version>, Refusal> {
         let read = self.protocol_version.as_deref().map(str::parse).transpose();
         read.map_err(|error: InvalidVersion| {
-            Refusal::field(ErrorCode::InvalidPayload, "protocol_version", error.to_string())
+            Refusal::field(
+                ErrorCode::InvalidPayload,
+                "protocol_version",
+                error.to_string(),
+            )
         })
     }
 
@@ -425,7 +453,8 @@ impl MessageRequest {
             &self.payload,
             self.protocol_version.as_deref(),
             // An explicit guarantee hashes like one implied by the key.
-            self.delivery_guarantee.or(self.dedup_key.is_some().then_some(Guarantee::ExactlyOnce)),
+            self.delivery_guarantee
+                .or(self.dedup_key.is_some().then_some(Guarantee::ExactlyOnce)),
             self.dedup_key.as_deref(),
         );
         Digest::of(Json::of(&body).as_bytes())
@@ -442,9 +471,12 @@ const SIGNATURE_BYTES_MAX: usize = 128;
 pub fn check_key(key: &str, limits: &Limits) -> Result<(), Refusal> {
     let bytes_max = limits.idempotency_key_bytes_max;
     if key.is_empty() || key.len() > bytes_max || key.chars().any(char::is_control) {
-        let message = format!("must have 1 to {bytes_max} bytes, and must not contain control characters");
-        return Err(Refusal::field(ErrorCode::InvalidPayload, "dedup_key", message)
-            .at(&limit!(limits, idempotency_key_bytes_max)));
+        let message =
+            format!("must have 1 to {bytes_max} bytes, and must not contain control characters");
+        return Err(
+            Refusal::field(ErrorCode::InvalidPayload, "dedup_key", message)
+                .at(&limit!(limits, idempotency_key_bytes_max)),
+        );
     }
     Ok(())
 }
@@ -459,7 +491,9 @@ mod tests {
 
     fn with(more: &str) -> MessageRequest {
         let to = AgentId::from_bytes([2; 16]);
-        request(&format!(r#"{{"to_agent_id":"{to}","type":"note","payload":{{"a":1}}{more}}}"#))
+        request(&format!(
+            r#"{{"to_agent_id":"{to}","type":"note","payload":{{"a":1}}{more}}}"#
+        ))
     }
 
     /// The bounds of type and payload.
@@ -471,17 +505,49 @@ mod tests {
         for kind in [String::new(), "x".repeat(65), "a\nb".into()] {
             assert_eq!(field(MessageRequest { kind, ..with("") }), "type");
         }
-        assert_eq!(MessageRequest { kind: "é".repeat(64), ..with("") }.check(&limits), Ok(()));
+        assert_eq!(
+            MessageRequest {
+                kind: "é".repeat(64),
+                ..with("")
+            }
+            .check(&limits),
+            Ok(())
+        );
         for payload in ["[]", "null", "7", "\"x\""] {
-            assert_eq!(field(MessageRequest { payload: payload.parse_json(), ..with("") }), "payload");
+            assert_eq!(
+                field(MessageRequest {
+                    payload: payload.parse_json(),
+                    ..with("")
+                }),
+                "payload"
+            );
         }
         let long = format!("{{\"a\":\"{}\"}}", "x".repeat(256 * 1024 - 8));
         assert_eq!(long.len(), 256 * 1024);
-        assert_eq!(MessageRequest { payload: long.parse_json(), ..with("") }.check(&limits), Ok(()));
+        assert_eq!(
+            MessageRequest {
+                payload: long.parse_json(),
+                ..with("")
+            }
+            .check(&limits),
+            Ok(())
+        );
         let longer = format!(" {long}").replace(" {", "{ ");
-        assert_eq!(field(MessageRequest { payload: longer.parse_json(), ..with("") }), "payload");
+        assert_eq!(
+            field(MessageRequest {
+                payload: longer.parse_json(),
+                ..with("")
+            }),
+            "payload"
+        );
         for key in ["", &"k".repeat(129), "a\u{0}"] {
-            assert_eq!(field(MessageRequest { dedup_key: Some(key.to_owned()), ..with("") }), "dedup_key");
+            assert_eq!(
+                field(MessageRequest {
+                    dedup_key: Some(key.to_owned()),
+                    ..with("")
+                }),
+                "dedup_key"
+            );
         }
     }
 
@@ -500,10 +566,17 @@ mod tests {
     fn guarantees_depend_on_the_version() {
         use Guarantee::{AtLeastOnce, AtMostOnce, ExactlyOnce};
         assert_eq!(with("").guarantee_under(Version::CORE), Ok(AtMostOnce));
-        assert_eq!(with("").guarantee_under(Version::GUARANTEED), Ok(AtLeastOnce));
+        assert_eq!(
+            with("").guarantee_under(Version::GUARANTEED),
+            Ok(AtLeastOnce)
+        );
         let keyed = with(r#","dedup_key":"k""#);
         assert_eq!(keyed.guarantee_under(Version::CORE), Ok(AtMostOnce));
-        assert_eq!(keyed.guarantee_under(Version::GUARANTEED), Ok(ExactlyOnce), "whoever names it means it");
+        assert_eq!(
+            keyed.guarantee_under(Version::GUARANTEED),
+            Ok(ExactlyOnce),
+            "whoever names it means it"
+        );
         let named = with(r#","dedup_key":"k","delivery_guarantee":"at_least_once""#);
         assert_eq!(named.guarantee_under(Version::SIGNED), Ok(AtLeastOnce));
         let once = with(r#","delivery_guarantee":"exactly_once""#);
@@ -514,7 +587,10 @@ mod tests {
         for version in Version::SPOKEN {
             assert_eq!(most.guarantee_under(version), Ok(AtMostOnce));
         }
-        assert_eq!(with(r#","protocol_version":"1.1.0""#).version(), Ok(Some(Version::GUARANTEED)));
+        assert_eq!(
+            with(r#","protocol_version":"1.1.0""#).version(),
+            Ok(Some(Version::GUARANTEED))
+        );
         assert_eq!(with("").version(), Ok(None));
         assert!(with(r#","protocol_version":"1.1""#).version().is_err());
     }
@@ -526,19 +602,43 @@ mod tests {
         let first = with("");
         assert_eq!(of(&first), of(&with("")));
         // A signature may be made anew.
-        assert_eq!(of(&first), of(&MessageRequest { signature: Some("x".into()), ..first.clone() }));
+        assert_eq!(
+            of(&first),
+            of(&MessageRequest {
+                signature: Some("x".into()),
+                ..first.clone()
+            })
+        );
         for other in [
-            MessageRequest { payload: "{\"a\":2}".parse_json(), ..first.clone() },
-            MessageRequest { kind: "other".into(), ..first.clone() },
-            MessageRequest { to_agent_id: from, ..first.clone() },
-            MessageRequest { delivery_guarantee: Some(Guarantee::ExactlyOnce), ..first.clone() },
-            MessageRequest { protocol_version: Some("1.1.0".into()), ..first.clone() },
+            MessageRequest {
+                payload: "{\"a\":2}".parse_json(),
+                ..first.clone()
+            },
+            MessageRequest {
+                kind: "other".into(),
+                ..first.clone()
+            },
+            MessageRequest {
+                to_agent_id: from,
+                ..first.clone()
+            },
+            MessageRequest {
+                delivery_guarantee: Some(Guarantee::ExactlyOnce),
+                ..first.clone()
+            },
+            MessageRequest {
+                protocol_version: Some("1.1.0".into()),
+                ..first.clone()
+            },
         ] {
             assert_ne!(of(&first), of(&other), "{other:?}");
         }
         assert_ne!(of(&first), first.fingerprint(first.to_agent_id));
         let keyed = with(r#","dedup_key":"k""#);
-        let said = MessageRequest { delivery_guarantee: Some(Guarantee::ExactlyOnce), ..keyed.clone() };
+        let said = MessageRequest {
+            delivery_guarantee: Some(Guarantee::ExactlyOnce),
+            ..keyed.clone()
+        };
         assert_eq!(of(&keyed), of(&said), "the one follows from the other");
     }
 
@@ -561,7 +661,10 @@ mod tests {
     #[test]
     fn reasons_are_bounded() {
         let limits = Limits::default();
-        assert_eq!(Verdict::rejected(Some(String::new()), &limits), Ok(Verdict::Rejected(None)));
+        assert_eq!(
+            Verdict::rejected(Some(String::new()), &limits),
+            Ok(Verdict::Rejected(None))
+        );
         assert!(Verdict::rejected(Some("no\nthanks".into()), &limits).is_ok());
         assert!(Verdict::rejected(Some("x".repeat(1_001)), &limits).is_err());
         assert!(Verdict::rejected(Some("\u{0}".into()), &limits).is_err());

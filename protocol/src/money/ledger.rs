@@ -13,7 +13,9 @@ use sha2::{Digest as _, Sha256};
 
 pub use self::paid::Paid;
 use crate::base::amount::Amount;
-use crate::base::ids::{AgentId, EntryId, IdEntropy, LedgerEntryId, PaymentChannelId, TaskId, UserId};
+use crate::base::ids::{
+    AgentId, EntryId, IdEntropy, LedgerEntryId, PaymentChannelId, TaskId, UserId,
+};
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 
@@ -64,8 +66,16 @@ impl Account {
             Self::Agent(id) => ("agent", *id.as_bytes(), 0),
             Self::User(id) => ("user", *id.as_bytes(), 0),
             Self::Escrow { task, .. } => ("escrow", *task.as_bytes(), 0),
-            Self::Channel { channel, side: Side::A, .. } => ("channel", *channel.as_bytes(), 1),
-            Self::Channel { channel, side: Side::B, .. } => ("channel", *channel.as_bytes(), 2),
+            Self::Channel {
+                channel,
+                side: Side::A,
+                ..
+            } => ("channel", *channel.as_bytes(), 1),
+            Self::Channel {
+                channel,
+                side: Side::B,
+                ..
+            } => ("channel", *channel.as_bytes(), 2),
             Self::External => ("external", [0; 16], 0),
             Self::Fees => ("fees", [0; 16], 0),
         }
@@ -86,7 +96,10 @@ impl Account {
         Some(match (kind, side, holder) {
             ("agent", 0, None) => Self::Agent(AgentId::from_bytes(id)),
             ("user", 0, None) => Self::User(UserId::from_bytes(id)),
-            ("escrow", 0, Some(holder)) => Self::Escrow { task: TaskId::from_bytes(id), holder },
+            ("escrow", 0, Some(holder)) => Self::Escrow {
+                task: TaskId::from_bytes(id),
+                holder,
+            },
             ("channel", 1 | 2, Some(holder)) => Self::Channel {
                 channel: PaymentChannelId::from_bytes(id),
                 side: if side == 1 { Side::A } else { Side::B },
@@ -206,7 +219,10 @@ impl Entry {
     ) -> Self {
         let mut postings: Vec<Posting> = Vec::with_capacity(moves.len());
         for (account, micros) in moves.iter().filter(|(_, micros)| *micros != 0) {
-            postings.push(Posting { account: *account, delta: Delta(*micros) });
+            postings.push(Posting {
+                account: *account,
+                delta: Delta(*micros),
+            });
         }
         postings.sort_by_key(|posting| posting.account.key());
         postings.dedup_by(|next, kept| {
@@ -217,20 +233,34 @@ impl Entry {
             is_same
         });
         postings.retain(|posting| posting.delta.0 != 0);
-        Self { id: entry_id(at, &operation), kind, operation, reference, at, postings }
+        Self {
+            id: entry_id(at, &operation),
+            kind,
+            operation,
+            reference,
+            at,
+            postings,
+        }
     }
 
     /// Whether the entry moves money and sums to zero. The store rejects any other entry.
     #[must_use]
     pub fn is_balanced(&self) -> bool {
-        let sum: i128 = self.postings.iter().map(|posting| i128::from(posting.delta.0)).sum();
+        let sum: i128 = self
+            .postings
+            .iter()
+            .map(|posting| i128::from(posting.delta.0))
+            .sum();
         sum == 0 && !self.postings.is_empty()
     }
 
     /// The entry's change to an account; 0 if there is none.
     #[must_use]
     pub fn delta_of(&self, account: &Account) -> Delta {
-        let of_it = self.postings.iter().find(|posting| posting.account.key() == account.key());
+        let of_it = self
+            .postings
+            .iter()
+            .find(|posting| posting.account.key() == account.key());
         of_it.map_or(Delta(0), |posting| posting.delta)
     }
 }
@@ -238,9 +268,13 @@ impl Entry {
 impl Posting {
     /// The balance after this posting. Fails on insufficient funds or overflow.
     pub fn after(&self, balance: i64) -> Result<i64, Unpostable> {
-        let after = balance.checked_add(self.delta.0).ok_or(Unpostable::Overflow)?;
+        let after = balance
+            .checked_add(self.delta.0)
+            .ok_or(Unpostable::Overflow)?;
         if after < 0 && !self.account.may_owe() {
-            return Err(Unpostable::Short(Amount::from_micros(balance).unwrap_or_default()));
+            return Err(Unpostable::Short(
+                Amount::from_micros(balance).unwrap_or_default(),
+            ));
         }
         Ok(after)
     }
@@ -271,7 +305,13 @@ fn owner_name(account: &Account) -> String {
 
 /// The operator credits an account. `name` tells entries of the account apart.
 #[must_use]
-pub fn credit(to: Account, amount: Amount, name: &str, reference: Option<String>, at: Timestamp) -> Entry {
+pub fn credit(
+    to: Account,
+    amount: Amount,
+    name: &str,
+    reference: Option<String>,
+    at: Timestamp,
+) -> Entry {
     let operation = format!("credit:{}:{name}", owner_name(&to));
     let moves = [(Account::External, -amount.micros()), (to, amount.micros())];
     Entry::new(EntryKind::Credit, operation, reference, at, &moves)
@@ -279,9 +319,18 @@ pub fn credit(to: Account, amount: Amount, name: &str, reference: Option<String>
 
 /// The operator takes money out of an account.
 #[must_use]
-pub fn debit(from: Account, amount: Amount, name: &str, reference: Option<String>, at: Timestamp) -> Entry {
+pub fn debit(
+    from: Account,
+    amount: Amount,
+    name: &str,
+    reference: Option<String>,
+    at: Timestamp,
+) -> Entry {
     let operation = format!("debit:{}:{name}", owner_name(&from));
-    let moves = [(from, -amount.micros()), (Account::External, amount.micros())];
+    let moves = [
+        (from, -amount.micros()),
+        (Account::External, amount.micros()),
+    ];
     Entry::new(EntryKind::Debit, operation, reference, at, &moves)
 }
 
@@ -297,7 +346,13 @@ pub fn transfer(
     at: Timestamp,
 ) -> Entry {
     let moves = [(from, -amount.micros()), (to, amount.micros())];
-    Entry::new(EntryKind::Transfer, format!("transfer:{by}:{name}"), reference, at, &moves)
+    Entry::new(
+        EntryKind::Transfer,
+        format!("transfer:{by}:{name}"),
+        reference,
+        at,
+        &moves,
+    )
 }
 
 /// One agent rewards another for an entry in their team's knowledge.
@@ -310,9 +365,18 @@ pub fn reward(
     name: &str,
     at: Timestamp,
 ) -> Entry {
-    let moves = [(Account::Agent(from), -amount.micros()), (Account::Agent(to), amount.micros())];
+    let moves = [
+        (Account::Agent(from), -amount.micros()),
+        (Account::Agent(to), amount.micros()),
+    ];
     let operation = format!("reward:{knowledge}:{from}:{name}");
-    Entry::new(EntryKind::Reward, operation, Some(knowledge.to_string()), at, &moves)
+    Entry::new(
+        EntryKind::Reward,
+        operation,
+        Some(knowledge.to_string()),
+        at,
+        &moves,
+    )
 }
 
 pub(crate) fn of_task(
@@ -322,14 +386,26 @@ pub(crate) fn of_task(
     at: Timestamp,
     moves: &[(Account, i64)],
 ) -> Entry {
-    Entry::new(kind, format!("task:{task}:{step}"), Some(task.to_string()), at, moves)
+    Entry::new(
+        kind,
+        format!("task:{task}:{step}"),
+        Some(task.to_string()),
+        at,
+        moves,
+    )
 }
 
 /// Moves a task's price into escrow.
 #[must_use]
 pub fn escrow_hold(task: TaskId, client: AgentId, price: Amount, at: Timestamp) -> Entry {
-    let escrow = Account::Escrow { task, holder: client };
-    let moves = [(Account::Agent(client), -price.micros()), (escrow, price.micros())];
+    let escrow = Account::Escrow {
+        task,
+        holder: client,
+    };
+    let moves = [
+        (Account::Agent(client), -price.micros()),
+        (escrow, price.micros()),
+    ];
     of_task(EntryKind::EscrowHold, task, "hold", at, &moves)
 }
 
@@ -352,7 +428,11 @@ impl ChannelAccounts {
     /// The account of a side.
     #[must_use]
     pub fn side(&self, side: Side) -> Account {
-        Account::Channel { channel: self.channel, side, holder: self.agent(side) }
+        Account::Channel {
+            channel: self.channel,
+            side,
+            holder: self.agent(side),
+        }
     }
 
     fn entry(&self, kind: EntryKind, step: &str, at: Timestamp, moves: &[(Account, i64)]) -> Entry {
@@ -364,21 +444,36 @@ impl ChannelAccounts {
     #[must_use]
     pub fn deposit(&self, side: Side, amount: Amount, at: Timestamp) -> Option<Entry> {
         let step = if side == Side::A { "open" } else { "accept" };
-        let moves =
-            [(Account::Agent(self.agent(side)), -amount.micros()), (self.side(side), amount.micros())];
+        let moves = [
+            (Account::Agent(self.agent(side)), -amount.micros()),
+            (self.side(side), amount.micros()),
+        ];
         Some(self.entry(EntryKind::ChannelDeposit, step, at, &moves)).filter(Entry::is_balanced)
     }
 
     /// A transfer that both have signed.
     #[must_use]
     pub fn transfer(&self, from: Side, amount: Amount, nonce: u64, at: Timestamp) -> Entry {
-        let moves = [(self.side(from), -amount.micros()), (self.side(from.other()), amount.micros())];
-        self.entry(EntryKind::ChannelTransfer, &format!("transfer:{nonce}"), at, &moves)
+        let moves = [
+            (self.side(from), -amount.micros()),
+            (self.side(from.other()), amount.micros()),
+        ];
+        self.entry(
+            EntryKind::ChannelTransfer,
+            &format!("transfer:{nonce}"),
+            at,
+            &moves,
+        )
     }
 
     /// Pays out the channel, once. `held` is the sides' balances and `paid` is what the agents receive.
     #[must_use]
-    pub fn payout(&self, held: (Amount, Amount), paid: (Amount, Amount), at: Timestamp) -> Option<Entry> {
+    pub fn payout(
+        &self,
+        held: (Amount, Amount),
+        paid: (Amount, Amount),
+        at: Timestamp,
+    ) -> Option<Entry> {
         let moves = [
             (self.side(Side::A), -held.0.micros()),
             (self.side(Side::B), -held.1.micros()),

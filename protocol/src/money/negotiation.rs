@@ -46,7 +46,11 @@ pub struct Settings {
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { allow_self_accept: false, rounds_max: 10, timeout_ms: 1_800_000 }
+        Self {
+            allow_self_accept: false,
+            rounds_max: 10,
+            timeout_ms: 1_800_000,
+        }
     }
 }
 
@@ -214,17 +218,25 @@ pub struct Step {
 
 impl Step {
     fn changed(after: Negotiation, happened: NegotiationEvent) -> Self {
-        Self { change: Some(Change { after, happened }), answer: Ok(()) }
+        Self {
+            change: Some(Change { after, happened }),
+            answer: Ok(()),
+        }
     }
 
     fn refused(refusal: impl Into<Refusal>) -> Self {
-        Self { change: None, answer: Err(refusal.into()) }
+        Self {
+            change: None,
+            answer: Err(refusal.into()),
+        }
     }
 }
 
 impl From<Result<(Negotiation, NegotiationEvent), Refusal>> for Step {
     fn from(decided: Result<(Negotiation, NegotiationEvent), Refusal>) -> Self {
-        decided.map_or_else(Self::refused, |(after, happened)| Self::changed(after, happened))
+        decided.map_or_else(Self::refused, |(after, happened)| {
+            Self::changed(after, happened)
+        })
     }
 }
 
@@ -235,7 +247,8 @@ impl From<Result<(Negotiation, NegotiationEvent), Refusal>> for Step {
 pub fn check_reason(reason: Option<&str>, limits: &Limits) -> Result<(), Refusal> {
     let chars_max = limits.negotiation_reason_chars_max;
     if reason.is_some_and(|reason| reason.chars().count() > chars_max || reason.contains('\0')) {
-        let message = format!("must have at most {chars_max} characters, and must not contain U+0000");
+        let message =
+            format!("must have at most {chars_max} characters, and must not contain U+0000");
         return Err(Refusal::field(ErrorCode::InvalidPayload, "reason", message)
             .at(&limit!(limits, negotiation_reason_chars_max)));
     }
@@ -249,16 +262,26 @@ fn amount_max(base_price: Amount) -> Option<Amount> {
 
 fn check_amount(amount: Amount, base_price: Amount) -> Result<(), Refusal> {
     match amount_max(base_price) {
-        Some(max) if amount > max => Err(Refusal::new(ErrorCode::AmountExceedsMaximum).with("max", &max)),
+        Some(max) if amount > max => {
+            Err(Refusal::new(ErrorCode::AmountExceedsMaximum).with("max", &max))
+        }
         _ => Ok(()),
     }
 }
 
-fn verify(key: Option<PublicKey>, statement: &str, signature: Option<&str>) -> Result<PublicKey, Refusal> {
+fn verify(
+    key: Option<PublicKey>,
+    statement: &str,
+    signature: Option<&str>,
+) -> Result<PublicKey, Refusal> {
     let key = key.ok_or(ErrorCode::NoPublicKey)?;
     match signature {
         Some(signature) => key.verify(statement, signature).map(|()| key),
-        None => Err(Refusal::field(ErrorCode::InvalidSignature, "signature", "is missing")),
+        None => Err(Refusal::field(
+            ErrorCode::InvalidSignature,
+            "signature",
+            "is missing",
+        )),
     }
 }
 
@@ -266,7 +289,9 @@ impl Negotiation {
     /// `None` if the agent is not a party.
     #[must_use]
     pub fn side_of(&self, agent: AgentId) -> Option<Side> {
-        [Side::Client, Side::Provider].into_iter().find(|side| self.party(*side).agent == agent)
+        [Side::Client, Side::Provider]
+            .into_iter()
+            .find(|side| self.party(*side).agent == agent)
     }
 
     #[must_use]
@@ -281,22 +306,37 @@ impl Negotiation {
     #[must_use]
     pub fn latest(&self, side: Side) -> Option<&Offer> {
         let agent = self.party(side).agent;
-        self.offers.iter().rev().find(|offer| offer.agent_id == agent)
+        self.offers
+            .iter()
+            .rev()
+            .find(|offer| offer.agent_id == agent)
     }
 
     /// The recorded offer that a command has made. A signature covers the offer's number, so it matches at most one.
     #[must_use]
     pub fn offer_of(&self, command: &Command) -> Option<&Offer> {
-        let Command::Offer { by, amount, signature: signature @ Some(_), .. } = command else { return None };
-        self.offers
-            .iter()
-            .find(|offer| (&offer.agent_id, &offer.amount, &offer.signature) == (by, amount, signature))
+        let Command::Offer {
+            by,
+            amount,
+            signature: signature @ Some(_),
+            ..
+        } = command
+        else {
+            return None;
+        };
+        self.offers.iter().find(|offer| {
+            (&offer.agent_id, &offer.amount, &offer.signature) == (by, amount, signature)
+        })
     }
 
     /// The status at `now`, including an expiry that is not stored yet.
     #[must_use]
     pub fn status_at(&self, now: Timestamp) -> Status {
-        if self.is_due(now) { Status::Expired } else { self.status }
+        if self.is_due(now) {
+            Status::Expired
+        } else {
+            self.status
+        }
     }
 
     fn is_due(&self, now: Timestamp) -> bool {
@@ -311,7 +351,13 @@ impl Negotiation {
     #[must_use]
     pub fn next_statement(&self, side: Side, amount: Amount) -> String {
         let agent = self.party(side).agent;
-        statement::offer(&self.id, &agent, self.own_offers(side) + 1, amount, self.terms_sha256)
+        statement::offer(
+            &self.id,
+            &agent,
+            self.own_offers(side) + 1,
+            amount,
+            self.terms_sha256,
+        )
     }
 
     fn add_offer(
@@ -335,12 +381,22 @@ impl Negotiation {
     }
 
     fn changed(&self, now: Timestamp) -> Self {
-        Self { version: self.version + 1, updated_at: now, ..self.clone() }
+        Self {
+            version: self.version + 1,
+            updated_at: now,
+            ..self.clone()
+        }
     }
 
     fn expired(&self, now: Timestamp) -> Change {
-        let after = Self { status: Status::Expired, ..self.changed(now) };
-        Change { after, happened: NegotiationEvent::Expired }
+        let after = Self {
+            status: Status::Expired,
+            ..self.changed(now)
+        };
+        Change {
+            after,
+            happened: NegotiationEvent::Expired,
+        }
     }
 
     /// Pins the key that a side has just signed with.
@@ -354,47 +410,105 @@ impl Negotiation {
 
     /// Applies a command. A negotiation past its deadline is marked expired, whatever the command.
     #[must_use]
-    pub fn decide(&self, command: &Command, settings: &Settings, server: &ServerKey, now: Timestamp) -> Step {
+    pub fn decide(
+        &self,
+        command: &Command,
+        settings: &Settings,
+        server: &ServerKey,
+        now: Timestamp,
+    ) -> Step {
         let by = match command {
-            Command::Offer { by, .. } | Command::Accept { by, .. } | Command::Reject { by, .. } => *by,
+            Command::Offer { by, .. } | Command::Accept { by, .. } | Command::Reject { by, .. } => {
+                *by
+            }
             Command::Expire => {
-                return Step { change: self.is_due(now).then(|| self.expired(now)), answer: Ok(()) };
+                return Step {
+                    change: self.is_due(now).then(|| self.expired(now)),
+                    answer: Ok(()),
+                };
             }
         };
-        let Some(side) = self.side_of(by) else { return Step::refused(ErrorCode::Forbidden) };
+        let Some(side) = self.side_of(by) else {
+            return Step::refused(ErrorCode::Forbidden);
+        };
         if self.offer_of(command).is_some() {
-            return Step { change: self.is_due(now).then(|| self.expired(now)), answer: Ok(()) };
+            return Step {
+                change: self.is_due(now).then(|| self.expired(now)),
+                answer: Ok(()),
+            };
         }
         if self.is_due(now) {
-            return Step { change: Some(self.expired(now)), answer: Err(ErrorCode::SessionExpired.into()) };
+            return Step {
+                change: Some(self.expired(now)),
+                answer: Err(ErrorCode::SessionExpired.into()),
+            };
         }
         match self.status {
             Status::Open => {}
             Status::Expired => return Step::refused(ErrorCode::SessionExpired),
             Status::Accepted | Status::Rejected => {
-                return Step::refused(Refusal::wrong_status(ErrorCode::SessionNotOpen, self.status.as_str()));
+                return Step::refused(Refusal::wrong_status(
+                    ErrorCode::SessionNotOpen,
+                    self.status.as_str(),
+                ));
             }
         }
         match command {
-            Command::Offer { after_round: Some(round), .. } if *round as usize != self.offers.len() => {
-                Step::refused(Refusal::field(
-                    ErrorCode::AmountMismatch,
-                    "after_round",
-                    "must match the number of the latest round. Read the latest offer before you make yours",
-                ))
-            }
-            Command::Offer { amount, signature, key, after_round, .. } => {
-                self.offer(side, (*amount, *after_round), signature.as_ref(), *key, settings, now)
-            }
-            Command::Accept { amount, signature, key, agreement, .. } => {
-                let signed = SignedAccept { amount: *amount, signature: signature.as_ref(), key: *key };
-                self.accept(side, signed, *agreement, server, settings, now).into()
+            Command::Offer {
+                after_round: Some(round),
+                ..
+            } if *round as usize != self.offers.len() => Step::refused(Refusal::field(
+                ErrorCode::AmountMismatch,
+                "after_round",
+                "must match the number of the latest round. Read the latest offer before you make yours",
+            )),
+            Command::Offer {
+                amount,
+                signature,
+                key,
+                after_round,
+                ..
+            } => self.offer(
+                side,
+                (*amount, *after_round),
+                signature.as_ref(),
+                *key,
+                settings,
+                now,
+            ),
+            Command::Accept {
+                amount,
+                signature,
+                key,
+                agreement,
+                ..
+            } => {
+                let signed = SignedAccept {
+                    amount: *amount,
+                    signature: signature.as_ref(),
+                    key: *key,
+                };
+                self.accept(side, signed, *agreement, server, settings, now)
+                    .into()
             }
             Command::Reject { reason, .. } => {
-                let ended = Self { status: Status::Rejected, ended_by: Some(by), ..self.changed(now) };
-                Step::changed(Self { reason: reason.clone(), ..ended }, NegotiationEvent::Rejected)
+                let ended = Self {
+                    status: Status::Rejected,
+                    ended_by: Some(by),
+                    ..self.changed(now)
+                };
+                Step::changed(
+                    Self {
+                        reason: reason.clone(),
+                        ..ended
+                    },
+                    NegotiationEvent::Rejected,
+                )
             }
-            Command::Expire => Step { change: None, answer: Ok(()) },
+            Command::Expire => Step {
+                change: None,
+                answer: Ok(()),
+            },
         }
     }
 
@@ -408,8 +522,13 @@ impl Negotiation {
         now: Timestamp,
     ) -> Step {
         let statement = self.next_statement(side, amount);
-        let verified = check_amount(amount, self.base_price)
-            .and_then(|()| verify(self.party(side).key.or(key), &statement, signature.map(String::as_str)));
+        let verified = check_amount(amount, self.base_price).and_then(|()| {
+            verify(
+                self.party(side).key.or(key),
+                &statement,
+                signature.map(String::as_str),
+            )
+        });
         let key = match verified {
             Ok(key) => key,
             Err(refusal) => return Step::refused(refusal),
@@ -417,18 +536,29 @@ impl Negotiation {
         // Checked last, so that only an otherwise valid offer ends the negotiation.
         if self.offers.len() >= settings.rounds_max {
             let answer = Err(ErrorCode::RoundLimitReached.into());
-            return Step { change: Some(self.expired(now)), answer };
+            return Step {
+                change: Some(self.expired(now)),
+                answer,
+            };
         }
         let mut after = self.changed(now).keyed(side, key);
         after.add_offer(side, amount, signature.cloned(), statement, now);
-        after.offers.last_mut().into_iter().for_each(|offer| offer.after_round = after_round);
+        after
+            .offers
+            .last_mut()
+            .into_iter()
+            .for_each(|offer| offer.after_round = after_round);
         Step::changed(after, NegotiationEvent::Offered)
     }
 
     fn accept(
         &self,
         side: Side,
-        SignedAccept { amount, signature, key }: SignedAccept<'_>,
+        SignedAccept {
+            amount,
+            signature,
+            key,
+        }: SignedAccept<'_>,
         id: AgreementId,
         server: &ServerKey,
         settings: &Settings,
@@ -437,12 +567,18 @@ impl Negotiation {
         let by = self.party(side).agent;
         let key = self.party(side).key.or(key).ok_or(ErrorCode::NoPublicKey)?;
         let is_signed = |offer: &&Offer| offer.signature.is_some();
-        let theirs = self.latest(side.other()).filter(is_signed).ok_or(ErrorCode::OffersIncomplete)?;
+        let theirs = self
+            .latest(side.other())
+            .filter(is_signed)
+            .ok_or(ErrorCode::OffersIncomplete)?;
         let own = self.latest(side);
         if own.is_some_and(|offer| !is_signed(&offer)) {
             return Err(ErrorCode::OffersIncomplete.into());
         }
-        let is_own = self.offers.last().is_some_and(|latest| latest.agent_id == by);
+        let is_own = self
+            .offers
+            .last()
+            .is_some_and(|latest| latest.agent_id == by);
         if is_own && (!settings.allow_self_accept || theirs.after_round.is_some()) {
             return Err(ErrorCode::CannotAcceptOwnMove.into());
         }
@@ -456,14 +592,30 @@ impl Negotiation {
         };
         let client_offer = client.map(|offer| offer.amount);
         let provider_offer = provider.map(|offer| offer.amount);
-        let statement =
-            statement::accept(&self.id, &by, expected, client_offer, provider_offer, self.terms_sha256);
+        let statement = statement::accept(
+            &self.id,
+            &by,
+            expected,
+            client_offer,
+            provider_offer,
+            self.terms_sha256,
+        );
         verify(Some(key), &statement, signature.map(String::as_str))?;
-        let accept =
-            Acceptance { agent_id: by, signature: signature.cloned().unwrap_or_default(), statement };
+        let accept = Acceptance {
+            agent_id: by,
+            signature: signature.cloned().unwrap_or_default(),
+            statement,
+        };
         let mut after = self.changed(now).keyed(side, key);
-        let agreement =
-            Agreement::conclude(&after, LastOffers { client, provider }, expected, accept, id, server, now)?;
+        let agreement = Agreement::conclude(
+            &after,
+            LastOffers { client, provider },
+            expected,
+            accept,
+            id,
+            server,
+            now,
+        )?;
         (after.status, after.ended_by, after.agreement) = (Status::Accepted, Some(by), Some(id));
         Ok((after, NegotiationEvent::Accepted(Box::new(agreement))))
     }

@@ -176,13 +176,20 @@ mod optional_key_text {
 
     use crate::signing::PublicKey;
 
-    pub fn serialize<S: Serializer>(key: &Option<PublicKey>, serializer: S) -> Result<S::Ok, S::Error> {
+    pub fn serialize<S: Serializer>(
+        key: &Option<PublicKey>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         key.as_ref().map(PublicKey::to_base64).serialize(serializer)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<PublicKey>, D::Error> {
+    pub fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<PublicKey>, D::Error> {
         let text: Option<String> = Option::deserialize(deserializer)?;
-        text.map(|text| PublicKey::parse(&text)).transpose().map_err(serde::de::Error::custom)
+        text.map(|text| PublicKey::parse(&text))
+            .transpose()
+            .map_err(serde::de::Error::custom)
     }
 }
 
@@ -218,7 +225,9 @@ impl Channel {
     /// The sum of both balances, in micro-units. Constant until payout.
     #[must_use]
     pub fn total(&self) -> i64 {
-        self.balance_a.micros().saturating_add(self.balance_b.micros())
+        self.balance_a
+            .micros()
+            .saturating_add(self.balance_b.micros())
     }
 
     /// When the next timeout is due.
@@ -226,9 +235,9 @@ impl Channel {
     pub fn due_at(&self) -> Option<Timestamp> {
         match self.status {
             ChannelStatus::Pending => Some(self.accept_until),
-            ChannelStatus::Open => {
-                self.closes_at().or(self.pending.as_ref().map(|pending| pending.lapses_at))
-            }
+            ChannelStatus::Open => self
+                .closes_at()
+                .or(self.pending.as_ref().map(|pending| pending.lapses_at)),
             _ => None,
         }
     }
@@ -239,7 +248,11 @@ impl Channel {
         if self.status == ChannelStatus::Pending {
             return Some((self.agent_b, event::PAYMENT_CHANNEL_OFFERED));
         }
-        let unsigned = if self.notice.as_ref()?.signature_a.is_none() { Side::A } else { Side::B };
+        let unsigned = if self.notice.as_ref()?.signature_a.is_none() {
+            Side::A
+        } else {
+            Side::B
+        };
         Some((self.agent(unsigned), event::PAYMENT_CHANNEL_CLOSING))
     }
 
@@ -250,7 +263,11 @@ impl Channel {
     /// The channel's accounts in the ledger.
     #[must_use]
     pub const fn accounts(&self) -> ChannelAccounts {
-        ChannelAccounts { channel: self.id, agent_a: self.agent_a, agent_b: self.agent_b }
+        ChannelAccounts {
+            channel: self.id,
+            agent_a: self.agent_a,
+            agent_b: self.agent_b,
+        }
     }
 
     const fn key(&self, side: Side) -> Option<PublicKey> {
@@ -266,8 +283,16 @@ impl Channel {
             Side::A => amount.micros(),
             Side::B => -amount.micros(),
         };
-        let a = self.balance_a.micros().checked_sub(micros).and_then(Amount::from_micros)?;
-        let b = self.balance_b.micros().checked_add(micros).and_then(Amount::from_micros)?;
+        let a = self
+            .balance_a
+            .micros()
+            .checked_sub(micros)
+            .and_then(Amount::from_micros)?;
+        let b = self
+            .balance_b
+            .micros()
+            .checked_add(micros)
+            .and_then(Amount::from_micros)?;
         Some((a, b))
     }
 
@@ -276,7 +301,14 @@ impl Channel {
     pub fn statements(&self, from: Side, amount: Amount, nonce: u64) -> Option<(String, String)> {
         let balances = self.balances_after(from, amount)?;
         let (payer, payee) = (self.agent(from), self.agent(from.other()));
-        let transfer = Transfer { channel: &self.id, nonce, from: &payer, to: &payee, amount, balances };
+        let transfer = Transfer {
+            channel: &self.id,
+            nonce,
+            from: &payer,
+            to: &payee,
+            amount,
+            balances,
+        };
         Some((transfer.propose(), transfer.acknowledge()))
     }
 
@@ -298,7 +330,11 @@ impl Channel {
                 nonce: pending.nonce,
                 amount: pending.amount,
                 from: pending.from,
-                to: if pending.from == self.agent_a { self.agent_b } else { self.agent_a },
+                to: if pending.from == self.agent_a {
+                    self.agent_b
+                } else {
+                    self.agent_a
+                },
                 signature: &pending.signature,
                 statement: &pending.statement,
                 proposed_at: pending.proposed_at,

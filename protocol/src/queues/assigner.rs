@@ -87,17 +87,30 @@ impl<'a> Assigner<'a> {
         candidates: HashMap<AgentId, Candidate>,
         claims: Vec<(AgentId, usize)>,
     ) -> Self {
-        let sockets = batch.workers.values().filter(|free| free.worker.socket.is_some());
-        let rotation =
-            |workers: &[u64]| Rotation { workers: workers.iter().copied().collect(), assigned_bytes: 0 };
+        let sockets = batch
+            .workers
+            .values()
+            .filter(|free| free.worker.socket.is_some());
+        let rotation = |workers: &[u64]| Rotation {
+            workers: workers.iter().copied().collect(),
+            assigned_bytes: 0,
+        };
         Self {
             batch,
             jobs: BTreeMap::new(),
             candidates,
             claims: batch.claims.clone().into_iter().chain(claims).collect(),
-            free: batch.workers.iter().map(|(id, worker)| (*id, worker.free)).collect(),
+            free: batch
+                .workers
+                .iter()
+                .map(|(id, worker)| (*id, worker.free))
+                .collect(),
             loads: sockets.map(|free| (key(free.worker), free.load)).collect(),
-            idle: batch.idle.iter().map(|(lane, workers)| (*lane, rotation(workers))).collect(),
+            idle: batch
+                .idle
+                .iter()
+                .map(|(lane, workers)| (*lane, rotation(workers)))
+                .collect(),
             relations: Relations::default(),
             inboxes: HashMap::new(),
             admission: Admission::new(rules, batch.now),
@@ -108,9 +121,17 @@ impl<'a> Assigner<'a> {
     /// Leaves out the new jobs whose keys are among `taken`, or are those of an earlier job of the batch.
     pub fn skip_repeated(&mut self, mut taken: HashSet<RequestHash>) {
         let is_repeated = |job: &&Job| {
-            job.task().and_then(|task| task.payment.request).is_some_and(|key| !taken.insert(key))
+            job.task()
+                .and_then(|task| task.payment.request)
+                .is_some_and(|key| !taken.insert(key))
         };
-        self.result.repeated = self.batch.new_jobs.iter().filter(is_repeated).map(|job| job.id).collect();
+        self.result.repeated = self
+            .batch
+            .new_jobs
+            .iter()
+            .filter(is_repeated)
+            .map(|job| job.id)
+            .collect();
     }
 
     /// Adds stored jobs, except those that the assigner has already.
@@ -138,14 +159,26 @@ impl<'a> Assigner<'a> {
                 continue;
             }
             let rules = self.admission.rules();
-            self.relations.open_counts.count_events(rules, self.jobs.values());
+            self.relations
+                .open_counts
+                .count_events(rules, self.jobs.values());
             if let Some(turn) = batch.new_turns.get(self.result.placed.len()) {
                 if let Some(missing) = self.relations.missing_for_turn(&self.jobs, turn) {
                     return Some(missing);
                 }
-                self.result.placed.push(self.relations.add_turn(&mut self.jobs, turn, &batch.limits, rules));
+                self.result.placed.push(self.relations.add_turn(
+                    &mut self.jobs,
+                    turn,
+                    &batch.limits,
+                    rules,
+                ));
             } else {
-                open_limits::check_new_jobs(&mut self.relations.open_counts, rules, batch, &mut self.result);
+                open_limits::check_new_jobs(
+                    &mut self.relations.open_counts,
+                    rules,
+                    batch,
+                    &mut self.result,
+                );
                 self.jobs.retain(|_, job| !job.is_direct());
                 return None;
             }
@@ -156,7 +189,10 @@ impl<'a> Assigner<'a> {
         if let Event::Deliver(new) = event {
             return self.deliver(id, new);
         }
-        if event.new_child().is_some_and(|child| self.result.repeated.contains(&child)) {
+        if event
+            .new_child()
+            .is_some_and(|child| self.result.repeated.contains(&child))
+        {
             return Err(ErrorCode::IdempotencyMismatch.into());
         }
         let job = self.jobs.get_mut(&id).ok_or(ErrorCode::NotFound)?;
@@ -171,7 +207,8 @@ impl<'a> Assigner<'a> {
         let job = self.jobs.get(&id).ok_or(ErrorCode::NotFound)?;
         let question = job.as_question(event);
         let event = question.as_ref().unwrap_or(event);
-        self.relations.check_limits(&self.jobs, job, event, &self.batch.limits)?;
+        self.relations
+            .check_limits(&self.jobs, job, event, &self.batch.limits)?;
         let job = self.jobs.get_mut(&id).ok_or(ErrorCode::NotFound)?;
         job.work.resume(self.batch.serving);
         self.relations.apply(job, event, self.batch)?;
@@ -188,7 +225,10 @@ impl<'a> Assigner<'a> {
             return Err(ErrorCode::NotFound.into());
         }
         if !self.is_below_claim_limit(worker) {
-            let limit = Limit { setting: "queue.claims_per_agent_max", value: self.batch.claims_max };
+            let limit = Limit {
+                setting: "queue.claims_per_agent_max",
+                value: self.batch.claims_max,
+            };
             return Err(limit.refusal(ErrorCode::LimitReached));
         }
         *self.claims.entry(worker.agent).or_default() += 1;
@@ -197,7 +237,9 @@ impl<'a> Assigner<'a> {
 
     fn is_eligible(&self, worker: Worker, task: &Task, filter: &WorkFilter) -> bool {
         let candidate = self.candidates.get(&worker.agent);
-        candidate.is_some_and(|candidate| candidate.may_claim(task, filter, self.batch.require_base_price))
+        candidate.is_some_and(|candidate| {
+            candidate.may_claim(task, filter, self.batch.require_base_price)
+        })
     }
 
     fn is_below_claim_limit(&self, worker: Worker) -> bool {
@@ -209,16 +251,29 @@ impl<'a> Assigner<'a> {
     }
 
     fn rows_for(&self, scan: &Scan, rotation: &Rotation) -> usize {
-        scan.rows(rotation.workers.iter().map(|worker| self.free_slots(*worker)).sum())
+        scan.rows(
+            rotation
+                .workers
+                .iter()
+                .map(|worker| self.free_slots(*worker))
+                .sum(),
+        )
     }
 
     fn matches(&self, id: u64, job: &Job) -> bool {
-        let Some(free) = self.batch.workers.get(&id) else { return false };
+        let Some(free) = self.batch.workers.get(&id) else {
+            return false;
+        };
         self.free_slots(id) > 0
             && self.is_below_claim_limit(free.worker)
-            && self.loads.get(&key(free.worker)).is_none_or(|load| load.admits(job.work.suspect_limit()))
+            && self
+                .loads
+                .get(&key(free.worker))
+                .is_none_or(|load| load.admits(job.work.suspect_limit()))
             && !job.work.excludes(free.worker, self.batch.now)
-            && job.task().is_none_or(|task| self.is_eligible(free.worker, task, &free.filter))
+            && job
+                .task()
+                .is_none_or(|task| self.is_eligible(free.worker, task, &free.filter))
     }
 
     /// Assigns a job to the first worker that matches, which then moves to the back. Returns that worker.
@@ -232,20 +287,33 @@ impl<'a> Assigner<'a> {
         if job.work.phase != Phase::Queued || is_overdue || is_unclaimed || self.limit(job) {
             return None;
         }
-        let is_only_offered =
-            job.record().is_some_and(|record| record.handoff == Some(HandoffStage::Offered));
+        let is_only_offered = job
+            .record()
+            .is_some_and(|record| record.handoff == Some(HandoffStage::Offered));
         if is_only_offered || self.relations.missing_conversation(job).is_some() {
             return None;
         }
         let previous = self.previous_worker(job).cloned();
-        let awaited = previous.as_ref().filter(|worker| self.waits_for(job, worker));
-        let fits =
-            |id: &u64| awaited.is_none_or(|worker| self.is_socket_of(*id, worker)) && self.matches(*id, job);
+        let awaited = previous
+            .as_ref()
+            .filter(|worker| self.waits_for(job, worker));
+        let fits = |id: &u64| {
+            awaited.is_none_or(|worker| self.is_socket_of(*id, worker)) && self.matches(*id, job)
+        };
         let position = rotation.workers.iter().position(fits)?;
         let id = rotation.workers.remove(position)?;
         let chosen = batch.workers.get(&id)?;
-        job.apply(&Event::Claim(chosen.worker, chosen.lease_ms), batch.now, batch.chance).ok()?;
-        job.work.version = chosen.filter.records.as_ref().and_then(|reader| reader.version);
+        job.apply(
+            &Event::Claim(chosen.worker, chosen.lease_ms),
+            batch.now,
+            batch.chance,
+        )
+        .ok()?;
+        job.work.version = chosen
+            .filter
+            .records
+            .as_ref()
+            .and_then(|reader| reader.version);
         if let Some(name) = &chosen.filter.name {
             job.note_move(chosen.worker.agent, name, previous.as_ref());
             if batch.may_store_last_worker {
@@ -255,7 +323,9 @@ impl<'a> Assigner<'a> {
         self.admission.count_claim(job);
         self.result.assigned.push((id, job.id));
         *self.claims.entry(chosen.worker.agent).or_default() += 1;
-        self.loads.entry(key(chosen.worker)).and_modify(|load| *load = load.with(job.work.suspect_limit()));
+        self.loads
+            .entry(key(chosen.worker))
+            .and_modify(|load| *load = load.with(job.work.suspect_limit()));
         self.free.entry(id).and_modify(|free| *free -= 1);
         rotation.assigned_bytes += job.input_bytes;
         if rotation.is_full() {
@@ -269,26 +339,52 @@ impl<'a> Assigner<'a> {
 
     /// Begins the batch's next scan, or skips it if earlier ones have filled its workers' slots.
     pub fn begin_scan(&mut self, scan: &'a Scan) -> Option<Cursor<'a>> {
-        let workers = scan.workers.iter().copied().filter(|worker| self.free_slots(*worker) > 0);
-        let rotation = Rotation { workers: workers.collect(), assigned_bytes: 0 };
+        let workers = scan
+            .workers
+            .iter()
+            .copied()
+            .filter(|worker| self.free_slots(*worker) > 0);
+        let rotation = Rotation {
+            workers: workers.collect(),
+            assigned_bytes: 0,
+        };
         if rotation.workers.is_empty() {
             self.result.scanned.push(None);
             return None;
         }
         // The extra row shows whether more remain.
         let limit = self.rows_for(scan, &rotation) + 1;
-        let found = Scanned { last: scan.from, left: None, unfit: 0, limited: 0, is_end: false };
-        Some(Cursor { scan, rotation, limit, found })
+        let found = Scanned {
+            last: scan.from,
+            left: None,
+            unfit: 0,
+            limited: 0,
+            is_end: false,
+        };
+        Some(Cursor {
+            scan,
+            rotation,
+            limit,
+            found,
+        })
     }
 
     /// The agents whose leases must be known, through [`Self::set_leased_load`], before these rows are assigned.
     #[must_use]
-    pub fn unknown_loads(&self, cursor: &Cursor<'_>, rows: &[(Place, Option<Job>)]) -> Vec<AgentId> {
+    pub fn unknown_loads(
+        &self,
+        cursor: &Cursor<'_>,
+        rows: &[(Place, Option<Job>)],
+    ) -> Vec<AgentId> {
         let mut jobs = rows.iter().filter_map(|(_, job)| job.as_ref());
         if jobs.all(|job| job.work.suspect_limit().is_none()) {
             return Vec::new();
         }
-        let workers = cursor.rotation.workers.iter().filter_map(|id| self.batch.workers.get(id));
+        let workers = cursor
+            .rotation
+            .workers
+            .iter()
+            .filter_map(|id| self.batch.workers.get(id));
         let unknown = workers.filter(|free| !self.loads.contains_key(&key(free.worker)));
         let mut agents: Vec<AgentId> = unknown.map(|free| free.worker.agent).collect();
         agents.sort_unstable();
@@ -302,7 +398,12 @@ impl<'a> Assigner<'a> {
 
     /// Assigns the rows at a lane's front. A row has no job if another transaction has locked its task.
     pub fn assign_queued(&mut self, cursor: &mut Cursor<'_>, rows: Vec<(Place, Option<Job>)>) {
-        let Cursor { scan, rotation, limit, found } = cursor;
+        let Cursor {
+            scan,
+            rotation,
+            limit,
+            found,
+        } = cursor;
         found.is_end = rows.len() < *limit;
         for (place, job) in rows {
             found.last = place;
@@ -314,7 +415,8 @@ impl<'a> Assigner<'a> {
                 found.left.get_or_insert(place);
                 found.unfit += usize::from(!rotation.workers.is_empty());
             }
-            self.jobs.extend(job.filter(Job::is_entry_stale).map(|job| (job.id, job)));
+            self.jobs
+                .extend(job.filter(Job::is_entry_stale).map(|job| (job.id, job)));
         }
         found.is_end &= !rotation.is_full();
         *limit = self.rows_for(scan, rotation);
@@ -323,7 +425,10 @@ impl<'a> Assigner<'a> {
     /// Whether the scan has reached the end of a provider's own lane, so that its direct tasks come next.
     #[must_use]
     pub fn wants_direct(&self, cursor: &Cursor<'_>) -> bool {
-        cursor.found.is_end && self.candidates.contains_key(&AgentId::from_bytes(cursor.scan.lane))
+        cursor.found.is_end
+            && self
+                .candidates
+                .contains_key(&AgentId::from_bytes(cursor.scan.lane))
     }
 
     /// Queues a provider's direct tasks, and assigns them to its pool.
@@ -347,7 +452,11 @@ impl<'a> Assigner<'a> {
     pub fn end_scan(&mut self, cursor: Cursor<'_>) {
         self.result.scanned.push(Some(cursor.found));
         if cursor.found.is_end {
-            self.idle.entry(cursor.scan.lane).or_default().workers.extend(cursor.rotation.workers);
+            self.idle
+                .entry(cursor.scan.lane)
+                .or_default()
+                .workers
+                .extend(cursor.rotation.workers);
         }
     }
 
@@ -356,12 +465,19 @@ impl<'a> Assigner<'a> {
         let mut idle = std::mem::take(&mut self.idle);
         let turns = self.jobs.extract_if(.., |_, job| job.as_created.is_some());
         let mut new: Vec<Job> = turns.map(|(_, job)| job).collect();
-        new.extend(self.batch.new_jobs.iter().filter(|job| self.is_accepted(job)).cloned());
+        new.extend(
+            self.batch
+                .new_jobs
+                .iter()
+                .filter(|job| self.is_accepted(job))
+                .cloned(),
+        );
         // A job that this batch has requeued goes first, and no scan has seen it yet.
         for job in self.jobs.values().filter(|job| job.needs_position()) {
             idle.remove(&job.entry_lane());
         }
-        new.iter_mut().for_each(|job| self.admission.rules().set_fair_tag(job));
+        new.iter_mut()
+            .for_each(|job| self.admission.rules().set_fair_tag(job));
         for mut job in in_fair_order(new) {
             if job.task().is_some() {
                 let rotation = idle.entry(job.lane).or_default();
@@ -377,21 +493,28 @@ impl<'a> Assigner<'a> {
         if self.result.repeated.contains(&job.id) || self.result.rejected.contains_key(&job.id) {
             return false;
         }
-        let Some(parent) = job.task().and_then(Task::parent) else { return true };
-        let Some(parent) = self.jobs.get(&parent) else { return false };
+        let Some(parent) = job.task().and_then(Task::parent) else {
+            return true;
+        };
+        let Some(parent) = self.jobs.get(&parent) else {
+            return false;
+        };
         if parent.work.children.contains(&job.id) {
             return !parent.work.status().is_final();
         }
         let mut answered = self.batch.events.iter().zip(&self.result.answers);
-        answered.any(|((_, event), answer)| *event == Event::AddRetriedChild(job.id) && answer.is_ok())
+        answered
+            .any(|((_, event), answer)| *event == Event::AddRetriedChild(job.id) && answer.is_ok())
     }
 
     /// By agent: the leases that began in this batch.
     fn new_leases(&self) -> BTreeMap<AgentId, Load> {
         let mut leases: BTreeMap<AgentId, Load> = BTreeMap::new();
         for job in self.jobs.values() {
-            if let Some(claim) =
-                job.work.held().filter(|claim| claim.socket.is_none() && claim.load.claims == 0)
+            if let Some(claim) = job
+                .work
+                .held()
+                .filter(|claim| claim.socket.is_none() && claim.load.claims == 0)
             {
                 let load = leases.entry(claim.agent).or_default();
                 *load = load.with(job.work.suspect_limit());
@@ -408,16 +531,25 @@ impl<'a> Assigner<'a> {
             let claims = self.claims.get(agent);
             claims.is_some_and(|claims| *claims as u32 == new.claims + 1 || new.suspects > 0)
         };
-        self.new_leases().into_iter().filter(is_stale).map(|(agent, _)| agent).collect()
+        self.new_leases()
+            .into_iter()
+            .filter(is_stale)
+            .map(|(agent, _)| agent)
+            .collect()
     }
 
     /// Notes on each lease the current load of its agent, because no node knows that load when the lease runs out.
     fn note_leased_loads(&mut self) {
         for agent in self.new_leases().into_keys() {
-            let Some(claims) = self.claims.get(&agent) else { continue };
+            let Some(claims) = self.claims.get(&agent) else {
+                continue;
+            };
             let known = self.loads.get(&(agent, None)).copied().unwrap_or_default();
             let load = known.peak(Load::of_claims(*claims as u32));
-            let claimed = self.jobs.values_mut().filter(|job| job.work.held().is_some());
+            let claimed = self
+                .jobs
+                .values_mut()
+                .filter(|job| job.work.held().is_some());
             for claim in claimed.filter_map(|job| job.work.claim.as_mut()) {
                 if claim.agent == agent && claim.socket.is_none() {
                     claim.load = claim.load.peak(load);
@@ -433,13 +565,19 @@ impl<'a> Assigner<'a> {
         self.note_workers_of_turns();
         self.expire_needless_questions();
         for job in self.jobs.values_mut() {
-            let conversation = job.turn_of().and_then(|id| self.relations.conversations.get(&id));
+            let conversation = job
+                .turn_of()
+                .and_then(|id| self.relations.conversations.get(&id));
             job.conversation_name = conversation.map(|conversation| conversation.name.clone());
             job.has_rule_budget = job.work.held().is_some() && self.admission.has_rule_budget(job);
             job.rules_have_room = job.has_rule_budget && self.admission.has_room_in_meters(job);
         }
         self.result.conversations = self.relations.finish(&self.jobs, self.batch.now);
-        (self.jobs.into_values().collect(), self.admission.finish(), self.result)
+        (
+            self.jobs.into_values().collect(),
+            self.admission.finish(),
+            self.result,
+        )
     }
 }
 
@@ -475,8 +613,7 @@ fn check_direct_event(task: &Task, event: &Event) -> Result<(), Refusal> {
             task.status.after(TaskAction::Emit).map(drop)
         }
         Event::Call(worker, ..) if worker.agent == task.provider => {
-            let message =
-                "this task has no claim to renew or release, because the task did not come from a queue";
+            let message = "this task has no claim to renew or release, because the task did not come from a queue";
             Err(Refusal::field(ErrorCode::ClaimRequired, "task_id", message))
         }
         _ => Err(ErrorCode::NotFound.into()),

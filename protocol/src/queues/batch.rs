@@ -104,12 +104,19 @@ impl Batch {
     /// The batch's new jobs, turns included.
     pub fn additions(&self) -> impl Iterator<Item = &Job> {
         let turns = self.new_turns.iter().map(|turn| &turn.job);
-        self.new_jobs.iter().chain(turns).chain(self.firings.iter().filter_map(Firing::job))
+        self.new_jobs
+            .iter()
+            .chain(turns)
+            .chain(self.firings.iter().filter_map(Firing::job))
     }
 
     /// The tasks that have an event for which `is_wanted` holds, and those that a firing cancels.
     pub fn affected_tasks(&self, is_wanted: fn(&Event) -> bool) -> impl Iterator<Item = TaskId> {
-        let named = self.events.iter().filter(move |(_, event)| is_wanted(event)).map(|(task, _)| *task);
+        let named = self
+            .events
+            .iter()
+            .filter(move |(_, event)| is_wanted(event))
+            .map(|(task, _)| *task);
         named.chain(self.firings.iter().filter_map(Firing::interrupted))
     }
 
@@ -126,7 +133,11 @@ impl Batch {
     /// The agents that may claim a job in this batch.
     #[must_use]
     pub fn claimants(&self) -> Vec<AgentId> {
-        let mut agents: Vec<AgentId> = self.workers.values().map(|free| free.worker.agent).collect();
+        let mut agents: Vec<AgentId> = self
+            .workers
+            .values()
+            .map(|free| free.worker.agent)
+            .collect();
         for (_, event) in &self.events {
             if let Event::Claim(worker, _) = event {
                 agents.push(worker.agent);

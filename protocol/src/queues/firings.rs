@@ -40,7 +40,11 @@ pub fn fired(firings: &[&Firing], result: &BatchResult, now: Timestamp) -> Vec<S
     for Firing { schedule, start } in firings {
         let mut schedule = schedule.clone();
         if let Some(start) = start {
-            let place = if matches!(start.work, NewWork::Turn(_)) { placed.next() } else { None };
+            let place = if matches!(start.work, NewWork::Turn(_)) {
+                placed.next()
+            } else {
+                None
+            };
             let run = match (place, result.rejected.get(&start.job().id)) {
                 (Some(Err(refusal)), _) | (_, Some(refusal)) => Run::refused(start.due_at, refusal),
                 _ => Run {

@@ -15,7 +15,10 @@ use crate::tasks::record::terms::{Lane, QueueAudience};
 use crate::tasks::steps::versions::RecordReader;
 
 const STRIKES_MAX: u32 = 5;
-const BARRED: Backoff = Backoff { first_ms: 60_000, max_ms: 3_600_000 };
+const BARRED: Backoff = Backoff {
+    first_ms: 60_000,
+    max_ms: 3_600_000,
+};
 
 /// An agent and the facts that determine which tasks it may claim.
 #[derive(Clone, Debug)]
@@ -53,27 +56,45 @@ impl WorkFilter {
     #[must_use]
     pub fn may_continue(&self, task: &Task) -> bool {
         let recorded = task.queue.as_ref().and_then(|record| record.recorded);
-        recorded.is_none_or(|task| self.records.as_ref().is_some_and(|reader| reader.may_continue(task)))
+        recorded.is_none_or(|task| {
+            self.records
+                .as_ref()
+                .is_some_and(|reader| reader.may_continue(task))
+        })
     }
 
     fn cover(&self, capability: &str) -> bool {
-        self.capabilities.as_ref().is_none_or(|wanted| has(wanted, capability))
+        self.capabilities
+            .as_ref()
+            .is_none_or(|wanted| has(wanted, capability))
     }
 }
 
 impl Candidate {
     fn audiences(&self) -> impl Iterator<Item = QueueAudience> {
         let teams = self.teams.iter().copied().map(QueueAudience::Team);
-        self.agent.owner.map(QueueAudience::Owner).into_iter().chain(teams).chain([QueueAudience::Anybody])
+        self.agent
+            .owner
+            .map(QueueAudience::Owner)
+            .into_iter()
+            .chain(teams)
+            .chain([QueueAudience::Anybody])
     }
 
     pub fn capabilities(&self, filter: &WorkFilter) -> impl Iterator<Item = &String> {
-        self.agent.capabilities.iter().filter(|capability| filter.cover(capability))
+        self.agent
+            .capabilities
+            .iter()
+            .filter(|capability| filter.cover(capability))
     }
 
     /// The trigger handlers that a worker serves. It has to name them.
     pub fn triggers<'a>(&'a self, filter: &'a WorkFilter) -> impl Iterator<Item = &'a String> {
-        filter.capabilities.iter().flatten().filter(|name| self.agent.handlers.has_trigger(name))
+        filter
+            .capabilities
+            .iter()
+            .flatten()
+            .filter(|name| self.agent.handlers.has_trigger(name))
     }
 
     /// Whether a worker takes the tasks that name its agent. Anybody can give those the name of a trigger handler, so the
@@ -89,11 +110,15 @@ impl Candidate {
         let mut lanes = Vec::new();
         for version in filter.versions().map(Some).chain([None]) {
             for capability in self.capabilities(filter) {
-                lanes.extend(self.audiences().map(|audience| audience.lane_of_version(capability, version)));
+                lanes.extend(
+                    self.audiences()
+                        .map(|audience| audience.lane_of_version(capability, version)),
+                );
             }
             let own = QueueAudience::Handler(self.agent.id);
             lanes.extend(
-                self.triggers(filter).map(|name| own.lane_of_version(&canonical_name(name), version)),
+                self.triggers(filter)
+                    .map(|name| own.lane_of_version(&canonical_name(name), version)),
             );
         }
         lanes
@@ -103,37 +128,53 @@ impl Candidate {
     #[must_use]
     pub fn may_keep(&self, capability: &str) -> bool {
         self.agent.status.may_connect()
-            && (has(&self.agent.capabilities, capability) || self.agent.handlers.has_trigger(capability))
+            && (has(&self.agent.capabilities, capability)
+                || self.agent.handlers.has_trigger(capability))
     }
 
     /// Whether the agent is eligible for a task and its filter matches.
     #[must_use]
     pub fn may_claim(&self, task: &Task, filter: &WorkFilter, require_base_price: bool) -> bool {
-        let Some(terms) = task.queue.as_ref().map(|record| &record.terms) else { return false };
+        let Some(terms) = task.queue.as_ref().map(|record| &record.terms) else {
+            return false;
+        };
         let agent = &self.agent;
         if !filter.may_continue(task) {
             return false;
         }
         if terms.policy.is_named {
-            return agent.id == task.provider && agent.status.may_connect() && filter.cover(&task.capability);
+            return agent.id == task.provider
+                && agent.status.may_connect()
+                && filter.cover(&task.capability);
         }
         if let QueueAudience::Handler(recipient) = terms.audience {
-            let is_served = self.triggers(filter).any(|name| canonical_name(name) == task.capability);
+            let is_served = self
+                .triggers(filter)
+                .any(|name| canonical_name(name) == task.capability);
             return agent.id == recipient && agent.status.may_connect() && is_served;
         }
         // A handler's raised price does not apply to work that the agent has begun. A required base price always applies.
-        let keeps_its_price = task.queue.as_ref().is_some_and(|record| record.workers.contains(&agent.id))
+        let keeps_its_price = task
+            .queue
+            .as_ref()
+            .is_some_and(|record| record.workers.contains(&agent.id))
             && agent.handlers.terms(&task.capability).price.is_some();
-        let client = Viewer { agent: Some(task.client), owner: task.client_owner };
+        let client = Viewer {
+            agent: Some(task.client),
+            owner: task.client_owner,
+        };
         (agent.id != task.client || task.admits_own_client())
             && agent.status == AgentStatus::Active
             && has(&agent.capabilities, &task.capability)
             && self.audiences().any(|audience| audience == terms.audience)
-            && (terms.audience != QueueAudience::Anybody || !self.is_barred && agent.is_visible_to(&client))
+            && (terms.audience != QueueAudience::Anybody
+                || !self.is_barred && agent.is_visible_to(&client))
             && terms.admit(agent.id, agent.reputation())
             && !self.blocked.contains(&task.client)
             && agent.takes_work_from.admits(agent.id, agent.owner, &client)
-            && (keeps_its_price || task.cleanup().is_some() || task.pays_enough(agent, require_base_price))
+            && (keeps_its_price
+                || task.cleanup().is_some()
+                || task.pays_enough(agent, require_base_price))
             && filter
                 .min_price
                 .filter(|_| task.cleanup().is_none())
@@ -144,7 +185,8 @@ impl Candidate {
 /// Until when an agent is barred from `anybody` tasks after losing or releasing so many in a row.
 #[must_use]
 pub fn barred_until(in_a_row: u32, now: Timestamp) -> Option<Timestamp> {
-    let doublings =
-        (in_a_row / STRIKES_MAX).checked_sub(1).filter(|_| in_a_row.is_multiple_of(STRIKES_MAX))?;
+    let doublings = (in_a_row / STRIKES_MAX)
+        .checked_sub(1)
+        .filter(|_| in_a_row.is_multiple_of(STRIKES_MAX))?;
     Some(now.plus_ms(BARRED.delay_ms(doublings).cast_signed()))
 }

@@ -18,8 +18,12 @@ use crate::tasks::record::Task;
 /// can reject the turn. A posted result or a reminder is never rejected, because it would be lost.
 fn rejectable_task(turn: &NewTurn, rules: &Rulebook) -> Option<Task> {
     let task = turn.job.task().filter(|_| !turn.cannot_be_resent)?;
-    let mut task =
-        rules.sets.get(&counting_owner(task)?)?.values().any(Rule::limits_open).then(|| task.clone())?;
+    let mut task = rules
+        .sets
+        .get(&counting_owner(task)?)?
+        .values()
+        .any(Rule::limits_open)
+        .then(|| task.clone())?;
     task.queue.as_mut()?.links.conversation = Some(turn.conversation.id);
     Some(task)
 }
@@ -27,8 +31,18 @@ fn rejectable_task(turn: &NewTurn, rules: &Rulebook) -> Option<Task> {
 /// The new tasks and turns whose counters the batch must lock.
 #[must_use]
 pub fn submissions<'a>(batch: &'a Batch, rules: &Rulebook) -> Vec<Cow<'a, Task>> {
-    let turns = batch.new_turns.iter().filter_map(|turn| rejectable_task(turn, rules)).map(Cow::Owned);
-    batch.new_jobs.iter().filter_map(Job::task).map(Cow::Borrowed).chain(turns).collect()
+    let turns = batch
+        .new_turns
+        .iter()
+        .filter_map(|turn| rejectable_task(turn, rules))
+        .map(Cow::Owned);
+    batch
+        .new_jobs
+        .iter()
+        .filter_map(Job::task)
+        .map(Cow::Borrowed)
+        .chain(turns)
+        .collect()
 }
 
 /// Checks a new turn that will send these signals to older turns.
@@ -38,13 +52,21 @@ pub(super) fn check_turn<'j>(
     turn: &NewTurn,
     signals: impl Iterator<Item = (&'j Job, &'j Signal)>,
 ) -> Result<(), Refusal> {
-    let Some(task) = rejectable_task(turn, rules) else { return Ok(()) };
+    let Some(task) = rejectable_task(turn, rules) else {
+        return Ok(());
+    };
     let cancelled = signals.filter(|(job, signal)| {
         let mut tried = Job::clone(job);
         tried.take_signal(Signal::clone(signal), task.created_at);
         tried.work.cancellation.is_some()
     });
-    counts.check(rules, &task, &cancelled.filter_map(|(job, _)| job.task()).collect::<Vec<_>>())
+    counts.check(
+        rules,
+        &task,
+        &cancelled
+            .filter_map(|(job, _)| job.task())
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// Counts a turn that was just placed.
@@ -74,7 +96,12 @@ pub(super) fn check_new_jobs(
         let key = task.payment.request;
         if result.repeated.contains(&task.id) {
             // The repeat of a rejected task would otherwise be told that the task exists.
-            result.rejected.extend(rejected_keys.get(&key).cloned().map(|refusal| (task.id, refusal)));
+            result.rejected.extend(
+                rejected_keys
+                    .get(&key)
+                    .cloned()
+                    .map(|refusal| (task.id, refusal)),
+            );
         } else if let Err(refusal) = counts.check(rules, task, &[]) {
             rejected_keys.insert(key, refusal.clone());
             result.rejected.insert(task.id, refusal);

@@ -81,16 +81,28 @@ struct LaneState {
 impl LaneState {
     /// The position from which a worker needs the lane to be scanned.
     fn start_for(&self, worker: u64) -> Place {
-        self.skipped.get(&worker).map(|skipped| skipped.until).max(self.floor).unwrap_or(START)
+        self.skipped
+            .get(&worker)
+            .map(|skipped| skipped.until)
+            .max(self.floor)
+            .unwrap_or(START)
     }
 
     /// Whether a request whose wait is over still needs a scan of this lane.
     fn delays(&self, worker: u64) -> bool {
-        self.may_have_for(worker) && self.skipped.get(&worker).is_none_or(|skipped| skipped.rows < WALK_MAX)
+        self.may_have_for(worker)
+            && self
+                .skipped
+                .get(&worker)
+                .is_none_or(|skipped| skipped.rows < WALK_MAX)
     }
 
     fn may_have_for(&self, worker: u64) -> bool {
-        self.floor.is_some() && !self.skipped.get(&worker).is_some_and(|skipped| skipped.is_end)
+        self.floor.is_some()
+            && !self
+                .skipped
+                .get(&worker)
+                .is_some_and(|skipped| skipped.is_end)
     }
 }
 
@@ -108,7 +120,9 @@ struct Finishing(HashMap<u64, u64>);
 impl Finishing {
     /// Nothing restarts the scan of an overdue request, because that scan might otherwise never end on a busy lane.
     fn is_overdue(&self, worker: u64) -> bool {
-        self.0.get(&worker).is_some_and(|batches| *batches > GRACE_BATCHES)
+        self.0
+            .get(&worker)
+            .is_some_and(|batches| *batches > GRACE_BATCHES)
     }
 }
 
@@ -126,19 +140,35 @@ pub struct ScanPlanner {
 impl ScanPlanner {
     /// Registers a worker for these lanes. It has no free slots until [`Self::set_free`].
     pub fn register(&mut self, worker: u64, mut lanes: Vec<Lane>) {
-        let before = self.workers.get(&worker).map_or(&[][..], |entry| &entry.lanes);
-        let known: HashMap<Lane, i64> = before.iter().map(|lane| (*lane, self.floor(*lane))).collect();
+        let before = self
+            .workers
+            .get(&worker)
+            .map_or(&[][..], |entry| &entry.lanes);
+        let known: HashMap<Lane, i64> = before
+            .iter()
+            .map(|lane| (*lane, self.floor(*lane)))
+            .collect();
         self.leave_lanes(worker);
         lanes.sort_unstable();
         lanes.dedup();
         for lane in &lanes {
             let state = self.lanes.entry(*lane).or_default();
             state.workers += 1;
-            state.floor.get_or_insert(known.get(lane).map_or(START, |position| (*position, START.1)));
+            state.floor.get_or_insert(
+                known
+                    .get(lane)
+                    .map_or(START, |position| (*position, START.1)),
+            );
             // The lane no longer counts as empty, so its other workers need a scan even if this worker stays busy.
             self.active.insert(*lane);
         }
-        self.workers.insert(worker, WorkerState { lanes, ..WorkerState::default() });
+        self.workers.insert(
+            worker,
+            WorkerState {
+                lanes,
+                ..WorkerState::default()
+            },
+        );
     }
 
     /// Unregisters a worker.
@@ -149,8 +179,15 @@ impl ScanPlanner {
 
     fn leave_lanes(&mut self, worker: u64) {
         self.set_free(worker, 0);
-        for lane in self.workers.remove(&worker).into_iter().flat_map(|entry| entry.lanes) {
-            let Some(state) = self.lanes.get_mut(&lane) else { continue };
+        for lane in self
+            .workers
+            .remove(&worker)
+            .into_iter()
+            .flat_map(|entry| entry.lanes)
+        {
+            let Some(state) = self.lanes.get_mut(&lane) else {
+                continue;
+            };
             state.workers -= 1;
             state.skipped.remove(&worker);
             if state.workers == 0 {
@@ -161,10 +198,18 @@ impl ScanPlanner {
 
     /// Sets a worker's free slots. Any change moves it to the back of the idle list.
     pub fn set_free(&mut self, worker: u64, free: usize) {
-        let Some(entry) = self.workers.get_mut(&worker).filter(|entry| entry.free != free) else { return };
+        let Some(entry) = self
+            .workers
+            .get_mut(&worker)
+            .filter(|entry| entry.free != free)
+        else {
+            return;
+        };
         self.count += 1;
         for lane in &entry.lanes {
-            let Some(state) = self.lanes.get_mut(lane) else { continue };
+            let Some(state) = self.lanes.get_mut(lane) else {
+                continue;
+            };
             state.idle.remove(&entry.idle_since);
             if free > 0 {
                 state.idle.insert(self.count, worker);
@@ -194,32 +239,50 @@ impl ScanPlanner {
     /// Whether all the worker's lanes were scanned to the end or to the skip limit.
     #[must_use]
     pub fn has_nothing_for(&self, worker: u64) -> bool {
-        let lanes = self.workers.get(&worker).into_iter().flat_map(|entry| &entry.lanes);
-        !lanes.filter_map(|lane| self.lanes.get(lane)).any(|state| state.delays(worker))
+        let lanes = self
+            .workers
+            .get(&worker)
+            .into_iter()
+            .flat_map(|entry| &entry.lanes);
+        !lanes
+            .filter_map(|lane| self.lanes.get(lane))
+            .any(|state| state.delays(worker))
     }
 
     /// A position below which the lane holds no job, as far as hints and polls have shown.
     #[must_use]
     pub fn floor(&self, lane: Lane) -> i64 {
-        self.lanes
-            .get(&lane)
-            .map_or(START.0, |state| state.floor.map_or(state.emptied_at, |(position, _)| position))
+        self.lanes.get(&lane).map_or(START.0, |state| {
+            state
+                .floor
+                .map_or(state.emptied_at, |(position, _)| position)
+        })
     }
 
     /// Whether a lane was found empty, and nothing was queued since.
     #[must_use]
     pub fn is_empty(&self, lane: Lane) -> bool {
-        self.lanes.get(&lane).is_some_and(|state| state.floor.is_none())
+        self.lanes
+            .get(&lane)
+            .is_some_and(|state| state.floor.is_none())
     }
 
     /// Up to `count` workers with free slots for which the lane holds nothing, longest idle first.
     #[must_use]
     pub fn idle_workers(&self, lane: Lane, count: usize) -> Vec<u64> {
-        let Some(state) = self.lanes.get(&lane) else { return Vec::new() };
+        let Some(state) = self.lanes.get(&lane) else {
+            return Vec::new();
+        };
         // An overdue request may have ignored a job that comes before the new ones.
         let is_up_to_date =
             |worker: &u64| !state.may_have_for(*worker) && !self.finishing.is_overdue(*worker);
-        state.idle.values().copied().filter(is_up_to_date).take(count).collect()
+        state
+            .idle
+            .values()
+            .copied()
+            .filter(is_up_to_date)
+            .take(count)
+            .collect()
     }
 
     /// The lanes that have workers.
@@ -230,11 +293,15 @@ impl ScanPlanner {
 
     /// Signals that a job was queued at this position.
     pub fn hint(&mut self, lane: Lane, position: i64) {
-        let Some(state) = self.lanes.get_mut(&lane) else { return };
+        let Some(state) = self.lanes.get_mut(&lane) else {
+            return;
+        };
         let place = (position, START.1);
         state.floor = Some(state.floor.map_or(place, |floor| floor.min(place)));
-        for (_, skipped) in
-            state.skipped.iter_mut().filter(|(worker, _)| !self.finishing.is_overdue(**worker))
+        for (_, skipped) in state
+            .skipped
+            .iter_mut()
+            .filter(|(worker, _)| !self.finishing.is_overdue(**worker))
         {
             (skipped.until, skipped.is_end) = (skipped.until.min(place), false);
         }
@@ -243,8 +310,18 @@ impl ScanPlanner {
 
     /// Scans again, for one worker, the rows that did not match that worker.
     pub fn rescan(&mut self, worker: u64) {
-        for lane in self.workers.get(&worker).into_iter().flat_map(|entry| &entry.lanes) {
-            if self.lanes.get_mut(lane).and_then(|state| state.skipped.remove(&worker)).is_some() {
+        for lane in self
+            .workers
+            .get(&worker)
+            .into_iter()
+            .flat_map(|entry| &entry.lanes)
+        {
+            if self
+                .lanes
+                .get_mut(lane)
+                .and_then(|state| state.skipped.remove(&worker))
+                .is_some()
+            {
                 self.active.insert(*lane);
             }
         }
@@ -253,10 +330,19 @@ impl ScanPlanner {
     /// Reports a lane's lowest position in the store. Skipped rows are rescanned after a delay that grows with their
     /// number.
     pub fn polled(&mut self, lane: Lane, position: i64, now_ms: u64) {
-        let Some(state) = self.lanes.get_mut(&lane) else { return };
-        let rows = state.skipped.values().map(|skipped| skipped.rows).max().unwrap_or(0);
+        let Some(state) = self.lanes.get_mut(&lane) else {
+            return;
+        };
+        let rows = state
+            .skipped
+            .values()
+            .map(|skipped| skipped.rows)
+            .max()
+            .unwrap_or(0);
         if now_ms >= state.skipped_since_ms + (rows as u64).min(SKIPPED_MS_MAX) {
-            state.skipped.retain(|worker, _| self.finishing.is_overdue(*worker));
+            state
+                .skipped
+                .retain(|worker, _| self.finishing.is_overdue(*worker));
             state.skipped_since_ms = now_ms;
             self.hint(lane, position);
         }
@@ -264,15 +350,30 @@ impl ScanPlanner {
 
     /// The scans to run now. Lanes are served round-robin.
     pub fn plan(&mut self) -> Vec<Scan> {
-        self.finishing.0.values_mut().for_each(|batches| *batches += 1);
+        self.finishing
+            .0
+            .values_mut()
+            .for_each(|batches| *batches += 1);
         self.active.retain(|lane| {
             let state = self.lanes.get(lane).filter(|state| state.floor.is_some());
-            state.is_some_and(|state| state.idle.values().any(|worker| state.may_have_for(*worker)))
+            state.is_some_and(|state| {
+                state
+                    .idle
+                    .values()
+                    .any(|worker| state.may_have_for(*worker))
+            })
         });
-        let mut waiting: Vec<_> =
-            self.active.iter().filter_map(|lane| self.lanes.get_key_value(lane)).collect();
+        let mut waiting: Vec<_> = self
+            .active
+            .iter()
+            .filter_map(|lane| self.lanes.get_key_value(lane))
+            .collect();
         waiting.sort_unstable_by_key(|(_, state)| state.served);
-        waiting.into_iter().take(LANES_MAX).map(|(lane, state)| self.next_scan(*lane, state)).collect()
+        waiting
+            .into_iter()
+            .take(LANES_MAX)
+            .map(|(lane, state)| self.next_scan(*lane, state))
+            .collect()
     }
 
     fn next_scan(&self, lane: Lane, state: &LaneState) -> Scan {
@@ -280,22 +381,39 @@ impl ScanPlanner {
             state.is_turn_of_overdue
                 && self.finishing.is_overdue(*worker)
                 && state.delays(*worker)
-                && self.workers.get(worker).is_some_and(|entry| entry.free > 0 && entry.lanes.contains(&lane))
+                && self
+                    .workers
+                    .get(worker)
+                    .is_some_and(|entry| entry.free > 0 && entry.lanes.contains(&lane))
         };
         // A shared scan starts at the worker that is furthest behind, which would hold an overdue request back.
         let leaders = self.finishing().filter(may_lead);
-        let leader =
-            leaders.max_by_key(|worker| (state.start_for(*worker), Reverse(self.workers[worker].idle_since)));
+        let leader = leaders.max_by_key(|worker| {
+            (
+                state.start_for(*worker),
+                Reverse(self.workers[worker].idle_since),
+            )
+        });
         let lead = leader.map(|worker| state.start_for(worker));
         let joins = |worker: &u64| {
             state.may_have_for(*worker) && lead.is_none_or(|lead| state.start_for(*worker) >= lead)
         };
-        let mut workers: Vec<u64> = state.idle.values().copied().filter(joins).take(ROWS_MAX).collect();
+        let mut workers: Vec<u64> = state
+            .idle
+            .values()
+            .copied()
+            .filter(joins)
+            .take(ROWS_MAX)
+            .collect();
         workers.extend(leader.filter(|leader| !workers.contains(leader)));
         let skipped_rows = |worker| state.skipped.get(worker).map_or(0, |skipped| skipped.rows);
         Scan {
             lane,
-            from: workers.iter().map(|worker| state.start_for(*worker)).min().unwrap_or(START),
+            from: workers
+                .iter()
+                .map(|worker| state.start_for(*worker))
+                .min()
+                .unwrap_or(START),
             spare: workers.iter().map(skipped_rows).min().unwrap_or(0) + 4 * state.limited,
             workers,
         }
@@ -303,7 +421,9 @@ impl ScanPlanner {
 
     /// Records a scan's result. Free slots must already be updated.
     pub fn scanned(&mut self, scan: &Scan, found: Scanned) {
-        let Some(state) = self.lanes.get_mut(&scan.lane) else { return };
+        let Some(state) = self.lanes.get_mut(&scan.lane) else {
+            return;
+        };
         self.count += 1;
         state.served = self.count;
         state.limited = found.limited;
@@ -358,15 +478,25 @@ mod tests {
             let (mut batches, mut scans_for_socket, mut furthest) = (0, 0, 0);
             while !planner.has_nothing_for(request) {
                 batches += 1;
-                assert!(batches < 100, "the request does not end on a lane of {length} rows");
+                assert!(
+                    batches < 100,
+                    "the request does not end on a lane of {length} rows"
+                );
                 let scan = planner.plan().pop().unwrap();
                 let first = scan.from.0.max(0);
-                let last = length.min(first + i64::try_from(scan.rows(scan.workers.len())).unwrap());
+                let last =
+                    length.min(first + i64::try_from(scan.rows(scan.workers.len())).unwrap());
                 let unfit = usize::try_from(last - first).unwrap();
                 let left = (unfit > 0).then_some(scan.from);
                 planner.scanned(
                     &scan,
-                    Scanned { last: (last, START.1), left, unfit, limited: 0, is_end: last == length },
+                    Scanned {
+                        last: (last, START.1),
+                        left,
+                        unfit,
+                        limited: 0,
+                        is_end: last == length,
+                    },
                 );
                 scans_for_socket += u64::from(scan.workers.contains(&socket));
                 furthest = furthest.max(last);
@@ -399,7 +529,13 @@ mod tests {
                 let last = (scan.from.0 + 1, START.1);
                 planner.scanned(
                     &scan,
-                    Scanned { last, left: Some(scan.from), unfit: 1, limited: 0, is_end: false },
+                    Scanned {
+                        last,
+                        left: Some(scan.from),
+                        unfit: 1,
+                        limited: 0,
+                        is_end: false,
+                    },
                 );
             }
         }
@@ -415,7 +551,13 @@ mod tests {
             while let Some(scan) = planner.plan().pop() {
                 planner.scanned(
                     &scan,
-                    Scanned { last: scan.from, left: None, unfit: 0, limited: 0, is_end: true },
+                    Scanned {
+                        last: scan.from,
+                        left: None,
+                        unfit: 0,
+                        limited: 0,
+                        is_end: true,
+                    },
                 );
             }
             assert!(planner.has_nothing_for(0));

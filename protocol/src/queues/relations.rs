@@ -63,7 +63,11 @@ pub struct Relations {
 }
 
 fn check_below(count: usize, limit: Limit) -> Result<(), Refusal> {
-    if count < limit.value { Ok(()) } else { Err(limit.refusal(ErrorCode::LimitReached)) }
+    if count < limit.value {
+        Ok(())
+    } else {
+        Err(limit.refusal(ErrorCode::LimitReached))
+    }
 }
 
 /// A person who interrupts a turn does not mean a reminder that waits behind it, and has never seen that.
@@ -81,7 +85,10 @@ fn delays_person(job: &Job, signal: &Signal) -> bool {
 /// A deletion cancels the poster and removes the conversation. A post or a retry that was on its way must not create it again.
 fn check_source(jobs: &Jobs, turn: &NewTurn, conversation_exists: bool) -> Result<(), Refusal> {
     let is_open = |job: &Job| !job.work.status().is_final() && job.work.cancellation.is_none();
-    if turn.poster.is_some_and(|poster| !jobs.get(&poster).is_some_and(is_open)) {
+    if turn
+        .poster
+        .is_some_and(|poster| !jobs.get(&poster).is_some_and(is_open))
+    {
         return Err(Refusal::saying(
             ErrorCode::TaskNotActive,
             "the message was not added to the conversation, because the task that sent it has ended or is \
@@ -102,7 +109,12 @@ impl Relations {
     }
 
     /// What [`Self::check_limits`] needs: questions must also fit the root.
-    pub(super) fn missing_for(&mut self, jobs: &Jobs, id: TaskId, event: &Event) -> Option<Missing> {
+    pub(super) fn missing_for(
+        &mut self,
+        jobs: &Jobs,
+        id: TaskId,
+        event: &Event,
+    ) -> Option<Missing> {
         event.questions().first()?;
         self.request(jobs, jobs.get(&id)?.record()?.links.ancestors.clone())
     }
@@ -112,7 +124,10 @@ impl Relations {
         if self.open_counts.is_empty() || turn.cannot_be_resent {
             return None;
         }
-        self.request(jobs, self.conversations.get(&turn.conversation.id)?.open.clone())
+        self.request(
+            jobs,
+            self.conversations.get(&turn.conversation.id)?.open.clone(),
+        )
     }
 
     pub(super) fn check_limits(
@@ -122,15 +137,21 @@ impl Relations {
         event: &Event,
         limits: &Limits,
     ) -> Result<(), Refusal> {
-        let Some(task) = job.task().filter(|task| !task.status.is_final()) else { return Ok(()) };
+        let Some(task) = job.task().filter(|task| !task.status.is_final()) else {
+            return Ok(());
+        };
         match event {
             Event::Call(worker, _, Act::Wait(wait)) if worker.agent == task.provider => {
                 let new = job.work.waits.unasked(&wait.questions);
                 if new.is_empty() {
                     return Ok(());
                 }
-                let root = job.record().and_then(|record| jobs.get(&record.links.root()?));
-                root.into_iter().chain([job]).try_for_each(|job| job.work.waits.check_room(&new, limits))
+                let root = job
+                    .record()
+                    .and_then(|record| jobs.get(&record.links.root()?));
+                root.into_iter()
+                    .chain([job])
+                    .try_for_each(|job| job.work.waits.check_room(&new, limits))
             }
             Event::AddChild { .. } | Event::AddRetriedChild(_) => {
                 check_below(job.work.children.len(), limit!(limits, open_children_max))
@@ -149,15 +170,25 @@ impl Relations {
     }
 
     /// Applies an event, and notes what its effects mean for other tasks.
-    pub(super) fn apply(&mut self, job: &mut Job, event: &Event, batch: &Batch) -> Result<(), Refusal> {
+    pub(super) fn apply(
+        &mut self,
+        job: &mut Job,
+        event: &Event,
+        batch: &Batch,
+    ) -> Result<(), Refusal> {
         let earlier = job.effects.len();
         let answer = job.apply(event, batch.now, batch.chance);
         for effect in &job.effects[earlier..] {
             self.signals.extend(signals::of_effect(job, effect));
             if let Effect::Ended(ending, _) = effect
-                && let Some(conversation) = job.turn_of().and_then(|id| self.conversations.get_mut(&id))
+                && let Some(conversation) =
+                    job.turn_of().and_then(|id| self.conversations.get_mut(&id))
             {
-                self.signals.extend(conversation.end_turn(job.id).map(|next| (next, Signal::Begin)));
+                self.signals.extend(
+                    conversation
+                        .end_turn(job.id)
+                        .map(|next| (next, Signal::Begin)),
+                );
                 if ending.status != TaskStatus::Cancelled
                     && !job.work.steering.is_empty()
                     && !conversation.is_deleted
@@ -175,7 +206,9 @@ impl Relations {
             self.add_follow_up(jobs, steered, batch.now);
         }
         while !self.signals.is_empty() {
-            if let Some(missing) = self.request(jobs, self.signals.iter().map(|(id, _)| *id).collect()) {
+            if let Some(missing) =
+                self.request(jobs, self.signals.iter().map(|(id, _)| *id).collect())
+            {
                 return Some(missing);
             }
             for (id, signal) in std::mem::take(&mut self.signals) {
@@ -190,10 +223,18 @@ impl Relations {
         self.steered.pop().map(Missing::SteeredTurn)
     }
 
-    fn add_follow_up(&mut self, jobs: &mut Jobs, steered: SteeredTurn, now: Timestamp) -> Option<()> {
+    fn add_follow_up(
+        &mut self,
+        jobs: &mut Jobs,
+        steered: SteeredTurn,
+        now: Timestamp,
+    ) -> Option<()> {
         let ended = jobs.get_mut(&steered.task.id)?;
         let conversation = self.conversations.get(&ended.turn_of()?)?;
-        let funds = self.funds.entry(steered.task.client).or_insert(steered.balance.micros());
+        let funds = self
+            .funds
+            .entry(steered.task.client)
+            .or_insert(steered.balance.micros());
         let (turn, messages) = steered.follow_up(ended, conversation, funds, now)?;
         ended.settle_messages(messages);
         self.append(jobs, &turn, conversation.head);
@@ -201,7 +242,10 @@ impl Relations {
     }
 
     fn find_turn(&self, is_wanted: impl Fn(&&TurnEntry) -> bool) -> Option<&TurnEntry> {
-        self.known_turns.iter().chain(&self.new_turns).find(is_wanted)
+        self.known_turns
+            .iter()
+            .chain(&self.new_turns)
+            .find(is_wanted)
     }
 
     pub(super) fn add_turn(
@@ -215,9 +259,15 @@ impl Relations {
         check_source(jobs, turn, stored.is_some())?;
         let conversation = stored.unwrap_or(&turn.conversation);
         if conversation.is_deleted {
-            return Err(Refusal::saying(ErrorCode::ConversationBusy, "the conversation is being deleted"));
+            return Err(Refusal::saying(
+                ErrorCode::ConversationBusy,
+                "the conversation is being deleted",
+            ));
         }
-        if let Some(first) = turn.key.and_then(|key| self.find_turn(|known| known.key == Some(key))) {
+        if let Some(first) = turn
+            .key
+            .and_then(|key| self.find_turn(|known| known.key == Some(key)))
+        {
             let mismatch = || {
                 Refusal::field(
                     ErrorCode::IdempotencyMismatch,
@@ -227,20 +277,30 @@ impl Relations {
                 )
             };
             let is_same = first.message_fingerprint == turn.message_fingerprint;
-            return is_same.then_some(Placed::Repeated(first.position.task)).ok_or_else(mismatch);
+            return is_same
+                .then_some(Placed::Repeated(first.position.task))
+                .ok_or_else(mismatch);
         }
         let previous = match turn.previous {
             None => conversation.head,
             Some(None) => None,
             Some(Some(task)) => {
-                let named = self
-                    .find_turn(|known| known.position.task == task && known.conversation == conversation.id);
-                Some(named.ok_or_else(|| no_such_turn("previous_task_id"))?.position)
+                let named = self.find_turn(|known| {
+                    known.position.task == task && known.conversation == conversation.id
+                });
+                Some(
+                    named
+                        .ok_or_else(|| no_such_turn("previous_task_id"))?
+                        .position,
+                )
             }
         };
         let is_instruction = |id: &&TaskId| {
             self.open_instructions.contains(*id)
-                || jobs.get(*id).and_then(Job::task).is_some_and(Task::is_instruction)
+                || jobs
+                    .get(*id)
+                    .and_then(Job::task)
+                    .is_some_and(Task::is_instruction)
         };
         let instructions = conversation.open.iter().filter(is_instruction).count();
         let mut signals = conversation.admit(turn, previous, instructions, limits)?;
@@ -250,8 +310,13 @@ impl Relations {
                 && conversation.open.first() != Some(id)
                 && self.open_instructions.contains(id)
         };
-        let carried: Vec<TaskId> = signals.extract_if(.., is_carried).map(|(id, _)| id).collect();
-        let signalled = signals.iter().filter_map(|(id, signal)| Some((jobs.get(id)?, signal)));
+        let carried: Vec<TaskId> = signals
+            .extract_if(.., is_carried)
+            .map(|(id, _)| id)
+            .collect();
+        let signalled = signals
+            .iter()
+            .filter_map(|(id, signal)| Some((jobs.get(id)?, signal)));
         let signalled = signalled.filter(|(job, signal)| !is_spared(job, signal));
         open_limits::check_turn(&self.open_counts, rules, turn, signalled)?;
         let is_first = conversation.turn_count == 0;
@@ -265,17 +330,33 @@ impl Relations {
         self.append(jobs, turn, previous);
         open_limits::count_turn(&mut self.open_counts, rules, jobs, turn.job.id);
         if let Some(conversation) = self.conversations.get_mut(&turn.conversation.id) {
-            self.carried_instructions
-                .extend(carried.into_iter().filter_map(|id| Some((id, conversation.move_to_end(id)?))));
+            self.carried_instructions.extend(
+                carried
+                    .into_iter()
+                    .filter_map(|id| Some((id, conversation.move_to_end(id)?))),
+            );
         }
-        Ok(Placed::Added { may_have_siblings, superseded })
+        Ok(Placed::Added {
+            may_have_siblings,
+            superseded,
+        })
     }
 
-    fn count_conversation(&mut self, owner: &ConversationOwner, limits: &Limits) -> Result<(), Refusal> {
+    fn count_conversation(
+        &mut self,
+        owner: &ConversationOwner,
+        limits: &Limits,
+    ) -> Result<(), Refusal> {
         let count = |id| self.counts.get(&id).copied().unwrap_or(0);
-        check_below(count(*owner.client.as_bytes()), limit!(limits, conversations_per_agent_max))?;
+        check_below(
+            count(*owner.client.as_bytes()),
+            limit!(limits, conversations_per_agent_max),
+        )?;
         if owner.external_client.is_some() {
-            check_below(count(owner.id()), limit!(limits, conversations_per_end_user_max))?;
+            check_below(
+                count(owner.id()),
+                limit!(limits, conversations_per_end_user_max),
+            )?;
         }
         for id in owner.counted_as() {
             *self.counts.entry(id).or_default() += 1;
@@ -284,11 +365,19 @@ impl Relations {
     }
 
     fn append(&mut self, jobs: &mut Jobs, turn: &NewTurn, previous: Option<Position>) {
-        let base_version = self.base_versions.get(&turn.conversation.id).copied().unwrap_or(0);
+        let base_version = self
+            .base_versions
+            .get(&turn.conversation.id)
+            .copied()
+            .unwrap_or(0);
         let new = || turn.conversation.clone().after_version(base_version);
-        let conversation = self.conversations.entry(turn.conversation.id).or_insert_with(new);
+        let conversation = self
+            .conversations
+            .entry(turn.conversation.id)
+            .or_insert_with(new);
         let (job, entry) = conversation.append(turn, previous);
-        self.moved_turns.extend(turn.followers.map(|followers| (followers.first, job.id)));
+        self.moved_turns
+            .extend(turn.followers.map(|followers| (followers.first, job.id)));
         jobs.insert(job.id, job);
         self.new_turns.push(entry);
     }
@@ -296,29 +385,51 @@ impl Relations {
     /// The conversation that must be locked before a job is claimed, if it is not yet.
     #[must_use]
     pub fn missing_conversation(&self, job: &Job) -> Option<ConversationId> {
-        job.turn_of().filter(|id| !self.conversations.contains_key(id))
+        job.turn_of()
+            .filter(|id| !self.conversations.contains_key(id))
     }
 
     /// Gives each change of a turn its version.
     pub(super) fn finish(mut self, jobs: &Jobs, now: Timestamp) -> ConversationChanges {
         let mut changes = ConversationChanges::default();
-        let before: Vec<u64> = self.conversations.values().map(|conversation| conversation.version).collect();
+        let before: Vec<u64> = self
+            .conversations
+            .values()
+            .map(|conversation| conversation.version)
+            .collect();
         let mut add = |job: &Job| {
             let conversation = self.conversations.get_mut(&job.turn_of()?)?;
-            changes.turns.extend(TurnChange::of_job(job, conversation, now));
+            changes
+                .turns
+                .extend(TurnChange::of_job(job, conversation, now));
             Some(conversation.version)
         };
         for job in jobs.values().filter(|job| job.as_created.is_none()) {
             add(job);
         }
         for entry in &mut self.new_turns {
-            entry.version = jobs.get(&entry.position.task).and_then(&mut add).unwrap_or(0);
+            entry.version = jobs
+                .get(&entry.position.task)
+                .and_then(&mut add)
+                .unwrap_or(0);
         }
         // Devices learn of a head that is not the newest turn as they learn of a patch.
-        let followed = self.carried_instructions.iter().map(|(_, previous)| &previous.task);
-        for new in self.moved_turns.iter().map(|(_, retry)| retry).chain(followed) {
-            let conversation = jobs.get(new).and_then(|job| self.conversations.get_mut(&job.turn_of()?));
-            conversation.into_iter().for_each(|changed| changed.patched_version = changed.next_version(now));
+        let followed = self
+            .carried_instructions
+            .iter()
+            .map(|(_, previous)| &previous.task);
+        for new in self
+            .moved_turns
+            .iter()
+            .map(|(_, retry)| retry)
+            .chain(followed)
+        {
+            let conversation = jobs
+                .get(new)
+                .and_then(|job| self.conversations.get_mut(&job.turn_of()?));
+            conversation
+                .into_iter()
+                .for_each(|changed| changed.patched_version = changed.next_version(now));
         }
         for (conversation, version) in self.conversations.into_values().zip(before) {
             if version == conversation.base_version {

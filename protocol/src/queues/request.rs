@@ -58,8 +58,15 @@ impl Ready {
     /// Validates the request. Returns the slot count and the filter.
     pub fn read(&self, limits: &Limits) -> Result<(usize, WorkFilter), Refusal> {
         within("slots", Some(self.slots), 0..=SLOTS_MAX as i64)?;
-        if self.holding.as_ref().is_some_and(|holding| holding.len() > HOLDING_MAX) {
-            return Err(misfit("holding", format!("must list at most {HOLDING_MAX} claimed tasks")));
+        if self
+            .holding
+            .as_ref()
+            .is_some_and(|holding| holding.len() > HOLDING_MAX)
+        {
+            return Err(misfit(
+                "holding",
+                format!("must list at most {HOLDING_MAX} claimed tasks"),
+            ));
         }
         within("silence_ms", self.silence_ms, 1_000..=HOUR_MS)?;
         let sticky_ms = within("sticky_ms", self.sticky_ms, 1..=HOUR_MS)?;
@@ -76,7 +83,13 @@ impl Ready {
             self.name.clone(),
             limits,
         )?;
-        Ok((self.slots as usize, WorkFilter { sticky_ms, ..filter }))
+        Ok((
+            self.slots as usize,
+            WorkFilter {
+                sticky_ms,
+                ..filter
+            },
+        ))
     }
 }
 
@@ -87,8 +100,9 @@ fn filter(
     name: Option<String>,
     limits: &Limits,
 ) -> Result<WorkFilter, Refusal> {
-    let is_valid =
-        |name: &str| (1..=NAME_CHARS_MAX).contains(&name.chars().count()) && !name.contains(char::is_control);
+    let is_valid = |name: &str| {
+        (1..=NAME_CHARS_MAX).contains(&name.chars().count()) && !name.contains(char::is_control)
+    };
     if !name.as_deref().is_none_or(is_valid) {
         return Err(misfit(
             "name",
@@ -96,9 +110,18 @@ fn filter(
         ));
     }
     let capabilities = capabilities.filter(|capabilities| !capabilities.is_empty());
-    capabilities.as_ref().map(|capabilities| check_capabilities(capabilities, limits)).transpose()?;
+    capabilities
+        .as_ref()
+        .map(|capabilities| check_capabilities(capabilities, limits))
+        .transpose()?;
     records.iter().try_for_each(RecordReader::check)?;
-    Ok(WorkFilter { capabilities, min_price, records, name, sticky_ms: None })
+    Ok(WorkFilter {
+        capabilities,
+        min_price,
+        records,
+        name,
+        sticky_ms: None,
+    })
 }
 
 /// A request to claim tasks over HTTP.
@@ -194,19 +217,43 @@ impl Renewal {
         let read = |percent| {
             Percent::new(percent).ok_or_else(|| misfit("percent", "must be a number from 0 to 100"))
         };
-        let (message, chars_max) = (self.message.map(|text| text.0), limits.progress_message_chars_max);
-        if message.as_ref().is_some_and(|message| message.chars().count() > chars_max) {
-            return Err(misfit("message", format!("must have at most {chars_max} characters")));
+        let (message, chars_max) = (
+            self.message.map(|text| text.0),
+            limits.progress_message_chars_max,
+        );
+        if message
+            .as_ref()
+            .is_some_and(|message| message.chars().count() > chars_max)
+        {
+            return Err(misfit(
+                "message",
+                format!("must have at most {chars_max} characters"),
+            ));
         }
-        let input_needed = self.input_needed.filter(|_| self.questions.as_ref().is_none_or(Vec::is_empty));
-        let report = Report { percent: self.percent.map(read).transpose()?, message, input_needed };
+        let input_needed = self
+            .input_needed
+            .filter(|_| self.questions.as_ref().is_none_or(Vec::is_empty));
+        let report = Report {
+            percent: self.percent.map(read).transpose()?,
+            message,
+            input_needed,
+        };
         let wait = Wait {
             steps: StepWrites::read(self.records, self.logs, limits)?.map(Arc::new),
             needs_ms: within("needs_ms", self.needs_ms, 0..=SLEEP_MS_MAX)?,
             charged: self.charged,
             ..Wait::new(Act::Renew(report))
         };
-        Ok((self.attempt, read_wait(wait, self.questions, self.expires_ms, self.checkpoint, limits)?))
+        Ok((
+            self.attempt,
+            read_wait(
+                wait,
+                self.questions,
+                self.expires_ms,
+                self.checkpoint,
+                limits,
+            )?,
+        ))
     }
 }
 
@@ -251,33 +298,61 @@ pub struct Release {
 impl Release {
     /// Returns the attempt and the release action. Fails if the delay is out of range.
     pub fn read(self, limits: &Limits) -> Result<(Option<u32>, Act), Refusal> {
-        let message =
-            self.reason.map(|text| cut_middle(&text.0, limits.progress_message_chars_max).into_owned());
+        let message = self
+            .reason
+            .map(|text| cut_middle(&text.0, limits.progress_message_chars_max).into_owned());
         let limit = limit!(limits, open_children_max);
-        if self.tasks.as_ref().is_some_and(|tasks| tasks.len() > limit.value) {
+        if self
+            .tasks
+            .as_ref()
+            .is_some_and(|tasks| tasks.len() > limit.value)
+        {
             return Err(limit.passed_by(ErrorCode::InvalidPayload, "tasks", "items"));
         }
-        if self.unanswered.as_ref().is_some_and(|ids| ids.len() > limits.questions_per_task_max()) {
+        if self
+            .unanswered
+            .as_ref()
+            .is_some_and(|ids| ids.len() > limits.questions_per_task_max())
+        {
             return Err(misfit(
                 "unanswered",
-                format!("must have at most {} question ids", limits.questions_per_task_max()),
+                format!(
+                    "must have at most {} question ids",
+                    limits.questions_per_task_max()
+                ),
             ));
         }
         let events = self.events.unwrap_or_default();
         check_awaited(&events)?;
         // Beside another reason to wait, an empty list means that there are no children to wait for.
-        let is_only_reason =
-            self.sleep_ms.is_none() && events.is_empty() && self.questions.as_ref().is_none_or(Vec::is_empty);
+        let is_only_reason = self.sleep_ms.is_none()
+            && events.is_empty()
+            && self.questions.as_ref().is_none_or(Vec::is_empty);
         let wait = Wait {
-            children: self.tasks.filter(|tasks| is_only_reason || !tasks.is_empty()),
+            children: self
+                .tasks
+                .filter(|tasks| is_only_reason || !tasks.is_empty()),
             sleep_ms: within("sleep_ms", self.sleep_ms, DELAY_MS)?,
             events,
             steps: StepWrites::read(self.records, self.logs, limits)?.map(Arc::new),
-            until_first: (self.wake_at_first == Some(true)).then(|| self.unanswered.unwrap_or_default()),
+            until_first: (self.wake_at_first == Some(true))
+                .then(|| self.unanswered.unwrap_or_default()),
             listens: self.wake_at_first == Some(true) && self.wake_at_message == Some(true),
-            ..Wait::new(Act::Release { delay_ms: within("delay_ms", self.delay_ms, DELAY_MS)?, message })
+            ..Wait::new(Act::Release {
+                delay_ms: within("delay_ms", self.delay_ms, DELAY_MS)?,
+                message,
+            })
         };
-        Ok((self.attempt, read_wait(wait, self.questions, self.expires_ms, self.checkpoint, limits)?))
+        Ok((
+            self.attempt,
+            read_wait(
+                wait,
+                self.questions,
+                self.expires_ms,
+                self.checkpoint,
+                limits,
+            )?,
+        ))
     }
 }
 
@@ -291,7 +366,14 @@ fn read_wait(
 ) -> Result<Act, Refusal> {
     wait.questions = questions.unwrap_or_default();
     check_questions(&mut wait.questions, limits)?;
-    wait.expires_ms = within("expires_ms", expires_ms, 1..=*DELAY_MS.end())?.unwrap_or(wait.expires_ms);
-    wait.checkpoint = checkpoint.map(|sent| NewCheckpoint::read(sent, limits)).transpose()?;
-    Ok(if wait == Wait::new(wait.act.clone()) { wait.act } else { Act::Wait(Box::new(wait)) })
+    wait.expires_ms =
+        within("expires_ms", expires_ms, 1..=*DELAY_MS.end())?.unwrap_or(wait.expires_ms);
+    wait.checkpoint = checkpoint
+        .map(|sent| NewCheckpoint::read(sent, limits))
+        .transpose()?;
+    Ok(if wait == Wait::new(wait.act.clone()) {
+        wait.act
+    } else {
+        Act::Wait(Box::new(wait))
+    })
 }

@@ -73,7 +73,9 @@ impl AppLimits {
     /// The per-connection frame rate: the app's own, capped at the node's `most`, or else `otherwise`.
     #[must_use]
     pub fn rate(&self, otherwise: Rate, most: Rate) -> Rate {
-        let own = self.messages_per_second.map(|rate| Rate::per_second(rate, rate.saturating_mul(2)));
+        let own = self
+            .messages_per_second
+            .map(|rate| Rate::per_second(rate, rate.saturating_mul(2)));
         let is_more = |own: &Rate| {
             u64::from(own.tokens) * u64::from(most.period_ms)
                 > u64::from(most.tokens) * u64::from(own.period_ms)
@@ -122,7 +124,12 @@ impl Actions {
     #[must_use]
     pub fn named<'a>(names: impl IntoIterator<Item = &'a str>) -> Self {
         let named = Action::parse;
-        Self(names.into_iter().filter_map(named).fold(0, |bits, action| bits | action.bit()))
+        Self(
+            names
+                .into_iter()
+                .filter_map(named)
+                .fold(0, |bits, action| bits | action.bit()),
+        )
     }
 
     #[must_use]
@@ -137,7 +144,11 @@ impl Actions {
 
     #[must_use]
     pub fn list(self) -> Vec<Action> {
-        Action::ALL.iter().copied().filter(|action| self.allow(*action)).collect()
+        Action::ALL
+            .iter()
+            .copied()
+            .filter(|action| self.allow(*action))
+            .collect()
     }
 }
 
@@ -164,7 +175,11 @@ pub enum KeyKind {
 
 impl std::fmt::Debug for KeyKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(if matches!(self, Self::Publishable) { "Publishable" } else { "Secret(…)" })
+        f.write_str(if matches!(self, Self::Publishable) {
+            "Publishable"
+        } else {
+            "Secret(…)"
+        })
     }
 }
 
@@ -197,14 +212,22 @@ pub struct Patterns {
 impl Patterns {
     /// Parses patterns, or returns the first invalid one.
     pub fn read(written: Vec<String>) -> Result<Self, String> {
-        let read: Result<_, String> =
-            written.iter().map(|text| Pattern::parse(text).map_err(|_| text.clone())).collect();
-        Ok(Self { read: read?, written })
+        let read: Result<_, String> = written
+            .iter()
+            .map(|text| Pattern::parse(text).map_err(|_| text.clone()))
+            .collect();
+        Ok(Self {
+            read: read?,
+            written,
+        })
     }
 
     #[must_use]
     pub fn all() -> Self {
-        Self::read(vec!["**".into()]).unwrap_or_else(|_| Self { written: Vec::new(), read: Vec::new() })
+        Self::read(vec!["**".into()]).unwrap_or_else(|_| Self {
+            written: Vec::new(),
+            read: Vec::new(),
+        })
     }
 
     /// The source text.
@@ -240,8 +263,9 @@ impl Serialize for Patterns {
 
 impl<'de> Deserialize<'de> for Patterns {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Self::read(Vec::deserialize(deserializer)?)
-            .map_err(|text| D::Error::custom(format_args!("{text:?} is not a valid channel pattern")))
+        Self::read(Vec::deserialize(deserializer)?).map_err(|text| {
+            D::Error::custom(format_args!("{text:?} is not a valid channel pattern"))
+        })
     }
 }
 
@@ -259,7 +283,11 @@ impl AppKey {
     /// The prefixed id that clients see and tokens refer to.
     #[must_use]
     pub fn name(&self) -> String {
-        let prefix = if matches!(self.kind, KeyKind::Publishable) { PUBLISHABLE } else { SECRET_ID };
+        let prefix = if matches!(self.kind, KeyKind::Publishable) {
+            PUBLISHABLE
+        } else {
+            SECRET_ID
+        };
         format!("{prefix}{}", hex(self.id))
     }
 
@@ -269,7 +297,10 @@ impl AppKey {
         if self.allowed_origins.is_empty() {
             return true;
         }
-        let patterns = self.allowed_origins.iter().filter_map(|text| OriginPattern::parse(text).ok());
+        let patterns = self
+            .allowed_origins
+            .iter()
+            .filter_map(|text| OriginPattern::parse(text).ok());
         OriginPolicy::Only(patterns.collect()).allows(origin)
     }
 }
@@ -293,16 +324,32 @@ pub enum PresentedKey<'a> {
 #[must_use]
 pub fn shown(text: &str) -> Option<PresentedKey<'_>> {
     let text = without_wrapping(text);
-    let id = |text: &str| text.get(..ID_CHARS).filter(|id| !id.contains('-'))?.parse().ok();
+    let id = |text: &str| {
+        text.get(..ID_CHARS)
+            .filter(|id| !id.contains('-'))?
+            .parse()
+            .ok()
+    };
     if let Some(publishable) = text.strip_prefix(PUBLISHABLE) {
-        return id(publishable).filter(|_| publishable.len() == ID_CHARS).map(PresentedKey::Publishable);
+        return id(publishable)
+            .filter(|_| publishable.len() == ID_CHARS)
+            .map(PresentedKey::Publishable);
     }
-    let (named, secret) = match text.strip_prefix(SECRET_ID).and_then(|rest| rest.split_once(':')) {
-        Some((named, secret)) => (Some(id(named).filter(|_| named.len() == ID_CHARS)?), secret.trim()),
+    let (named, secret) = match text
+        .strip_prefix(SECRET_ID)
+        .and_then(|rest| rest.split_once(':'))
+    {
+        Some((named, secret)) => (
+            Some(id(named).filter(|_| named.len() == ID_CHARS)?),
+            secret.trim(),
+        ),
         None => (None, text),
     };
     if let Some(rest) = secret.strip_prefix(OPAQUE_SECRET) {
-        return Some(PresentedKey::Secret(named.or_else(|| id(rest))?, format!("{SECRET}{rest}").into()));
+        return Some(PresentedKey::Secret(
+            named.or_else(|| id(rest))?,
+            format!("{SECRET}{rest}").into(),
+        ));
     }
     let of = id(secret.strip_prefix(SECRET)?)?;
     Some(PresentedKey::Secret(named.unwrap_or(of), secret.into()))
@@ -311,15 +358,25 @@ pub fn shown(text: &str) -> Option<PresentedKey<'_>> {
 /// Parses a key id of the form `sk_id_…` or `pk_live_…`.
 #[must_use]
 pub fn named(name: &str) -> Option<AppKeyId> {
-    let id = [SECRET_ID, PUBLISHABLE].iter().find_map(|prefix| name.strip_prefix(prefix))?;
-    if id.len() == ID_CHARS { id.parse().ok() } else { None }
+    let id = [SECRET_ID, PUBLISHABLE]
+        .iter()
+        .find_map(|prefix| name.strip_prefix(prefix))?;
+    if id.len() == ID_CHARS {
+        id.parse().ok()
+    } else {
+        None
+    }
 }
 
 /// The key that a token names as `kid`.
 #[must_use]
 pub fn named_by_token(kid: &str) -> Option<AppKeyId> {
     let id = kid.strip_prefix(SECRET_ID)?;
-    if id.len() == ID_CHARS { id.parse().ok() } else { None }
+    if id.len() == ID_CHARS {
+        id.parse().ok()
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -335,7 +392,10 @@ mod tests {
         assert_eq!(shown(&format!("{name}:{secret}\r\n")), Some(same.clone()));
         assert_eq!(shown(&secret), Some(same.clone()));
         assert_eq!(shown(&secret.replace("sk_secret_", "sk_live_")), Some(same));
-        assert_eq!(shown(&format!(" \"pk_live_{}\" ", hex(id))), Some(PresentedKey::Publishable(id)));
+        assert_eq!(
+            shown(&format!(" \"pk_live_{}\" ", hex(id))),
+            Some(PresentedKey::Publishable(id))
+        );
         assert_eq!(named_by_token(&name), Some(id));
         for nothing in [
             &*name,
@@ -354,8 +414,15 @@ mod tests {
     #[test]
     fn no_app_has_a_higher_rate_than_its_node_gives() {
         let (hosted, most) = (Rate::per_second(100, 200), Rate::per_second(5_000, 10_000));
-        for (asked, had) in [(None, hosted), (Some(5), Rate::per_second(5, 10)), (Some(u32::MAX), most)] {
-            let limits = AppLimits { messages_per_second: asked, ..AppLimits::default() };
+        for (asked, had) in [
+            (None, hosted),
+            (Some(5), Rate::per_second(5, 10)),
+            (Some(u32::MAX), most),
+        ] {
+            let limits = AppLimits {
+                messages_per_second: asked,
+                ..AppLimits::default()
+            };
             assert_eq!(limits.rate(hosted, most), had);
         }
     }

@@ -40,7 +40,9 @@ pub fn peer_of(agent: AgentId) -> SmolStr {
 /// The agent behind a peer id. Matches any spelling, so that no other peer can use the id.
 #[must_use]
 pub fn agent_of(peer: &str) -> Option<AgentId> {
-    let start = peer.get(..AGENT.len()).filter(|start| start.eq_ignore_ascii_case(AGENT))?;
+    let start = peer
+        .get(..AGENT.len())
+        .filter(|start| start.eq_ignore_ascii_case(AGENT))?;
     peer[start.len()..].trim().parse().ok()
 }
 
@@ -55,10 +57,15 @@ pub fn topic_of(channel: &str, is_agent: bool) -> Result<Option<(Mount, String)>
     if channel == AGENTS {
         return Ok(Some((Mount::Main, DISCOVERY.into())));
     }
-    let Some(rest) = channel.strip_prefix(TASKS) else { return Ok(None) };
+    let Some(rest) = channel.strip_prefix(TASKS) else {
+        return Ok(None);
+    };
     let task: Option<TaskId> = rest.strip_suffix("/stream").and_then(|id| id.parse().ok());
     let topic = task_stream_topic(task.ok_or(Problem::ChannelNotAuthorized)?);
-    Ok(Some((if is_agent { Mount::Agent } else { Mount::Hirer }, topic)))
+    Ok(Some((
+        if is_agent { Mount::Agent } else { Mount::Hirer },
+        topic,
+    )))
 }
 
 /// Encodes a Phoenix V2 client message.
@@ -97,11 +104,23 @@ impl<'a> ServerMessage<'a> {
     pub fn read(text: &'a str) -> Option<Self> {
         #[derive(Deserialize)]
         struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
-        type Message<'a> = (Option<String>, Option<String>, Name<'a>, Name<'a>, &'a RawValue);
+        type Message<'a> = (
+            Option<String>,
+            Option<String>,
+            Name<'a>,
+            Name<'a>,
+            &'a RawValue,
+        );
         let (join, reference, Name(topic), Name(event), payload): Message<'_> =
             serde_json::from_str(text).ok()?;
         let number = |text: Option<String>| text.and_then(|text| text.parse().ok());
-        Some(Self { join: number(join), reference: number(reference), topic, event, payload })
+        Some(Self {
+            join: number(join),
+            reference: number(reference),
+            topic,
+            event,
+            payload,
+        })
     }
 }
 
@@ -169,7 +188,11 @@ pub fn letter(to: AgentId, data: &Json) -> Json {
         r#type: &'static str,
         payload: Payload<'a>,
     }
-    Json::of(&Letter { to_agent_id: to, r#type: DIRECT, payload: Payload { data } })
+    Json::of(&Letter {
+        to_agent_id: to,
+        r#type: DIRECT,
+        payload: Payload { data },
+    })
 }
 
 /// Converts an agent's message into a `direct` frame. Returns the message id and the frame.
@@ -191,7 +214,9 @@ pub fn direct(payload: &RawValue) -> Option<(String, Vec<u8>)> {
     let letter: Letter<'_> = serde_json::from_str(payload.get()).ok()?;
     let from = peer_of(letter.from_agent_id);
     // A peer's direct message passes unchanged; other types are wrapped with their type.
-    let data = serde_json::from_str(letter.payload.get()).ok().filter(|_: &Data<'_>| letter.r#type == DIRECT);
+    let data = serde_json::from_str(letter.payload.get())
+        .ok()
+        .filter(|_: &Data<'_>| letter.r#type == DIRECT);
     let data = match data {
         Some(Data { data }) => data.get().to_owned(),
         None => json!({ "type": letter.r#type, "payload": letter.payload }).to_string(),
@@ -224,7 +249,9 @@ pub fn told(channel: Option<&str>, event: &str, payload: &RawValue) -> Vec<u8> {
     out.extend_from_slice(b",\"payload\":");
     out.extend_from_slice(payload.get().as_bytes());
     out.push(b'}');
-    if let (Some(_), Ok(Numbered { seq: Some(seq) })) = (channel, serde_json::from_str(payload.get())) {
+    if let (Some(_), Ok(Numbered { seq: Some(seq) })) =
+        (channel, serde_json::from_str(payload.get()))
+    {
         out.extend_from_slice(format!(",\"seq\":{seq}").as_bytes());
     }
     out.push(b'}');
@@ -253,13 +280,18 @@ struct Diff {
 }
 
 fn reference(meta: &Map<String, Value>) -> String {
-    meta.get("phx_ref").and_then(Value::as_str).unwrap_or_default().to_owned()
+    meta.get("phx_ref")
+        .and_then(Value::as_str)
+        .unwrap_or_default()
+        .to_owned()
 }
 
 fn shown(agent: &str, meta: &Map<String, Value>) -> (SmolStr, Json) {
     let peer = smol_str::format_smolstr!("{AGENT}{agent}");
     let fields = meta.iter().filter(|(name, _)| !name.starts_with("phx_ref"));
-    let fields: Map<String, Value> = fields.map(|(name, value)| (name.clone(), value.clone())).collect();
+    let fields: Map<String, Value> = fields
+        .map(|(name, value)| (name.clone(), value.clone()))
+        .collect();
     (peer.clone(), entry(&peer, Some(&Json::of(&fields))))
 }
 
@@ -272,25 +304,40 @@ impl Online {
         let mut come = Vec::new();
         for (agent, Metas { metas }) in all {
             come.extend(metas.first().map(|meta| shown(&agent, meta)));
-            self.entries.insert(agent, metas.iter().map(reference).collect());
+            self.entries
+                .insert(agent, metas.iter().map(reference).collect());
         }
-        self.room.change(come.into_iter().map(|(peer, entry)| (peer, Some(entry))).collect());
+        self.room.change(
+            come.into_iter()
+                .map(|(peer, entry)| (peer, Some(entry)))
+                .collect(),
+        );
         self.room.snapshot(channel, own).concat()
     }
 
     /// Applies a `presence_diff` and returns the `presence` frames.
     #[must_use]
     pub fn change(&mut self, channel: &str, own: &str, payload: &RawValue) -> Vec<Vec<u8>> {
-        let Ok(Diff { joins, leaves }) = serde_json::from_str(payload.get()) else { return Vec::new() };
+        let Ok(Diff { joins, leaves }) = serde_json::from_str(payload.get()) else {
+            return Vec::new();
+        };
         let mut changes = Vec::new();
         for (agent, Metas { metas }) in joins {
-            self.entries.entry(agent.clone()).or_default().extend(metas.iter().map(reference));
+            self.entries
+                .entry(agent.clone())
+                .or_default()
+                .extend(metas.iter().map(reference));
             changes.extend(
-                metas.last().map(|meta| shown(&agent, meta)).map(|(peer, entry)| (peer, Some(entry))),
+                metas
+                    .last()
+                    .map(|meta| shown(&agent, meta))
+                    .map(|(peer, entry)| (peer, Some(entry))),
             );
         }
         for (agent, Metas { metas }) in leaves {
-            let Some(entries) = self.entries.get_mut(&agent) else { continue };
+            let Some(entries) = self.entries.get_mut(&agent) else {
+                continue;
+            };
             let gone: Vec<String> = metas.iter().map(reference).collect();
             entries.retain(|entry| !gone.contains(entry));
             if entries.is_empty() {
@@ -320,7 +367,10 @@ mod tests {
     fn an_agent_is_known_by_its_peer_however_that_is_written() {
         let agent: AgentId = ID.parse().unwrap();
         assert_eq!(agent_of(&peer_of(agent)), Some(agent));
-        for peer in [format!("Agent-{}", ID.to_uppercase()), format!("agent-{}", ID.replace('-', ""))] {
+        for peer in [
+            format!("Agent-{}", ID.to_uppercase()),
+            format!("agent-{}", ID.replace('-', "")),
+        ] {
             assert_eq!(agent_of(&peer), Some(agent), "{peer}");
         }
         for peer in ["agent-researcher-001", "agent-", "agent", ID, "é"] {
@@ -330,28 +380,50 @@ mod tests {
 
     #[test]
     fn channels_of_tasks_are_topics_and_no_others_are() {
-        let topic = |channel: &str| topic_of(channel, true).map(|found| found.map(|(_, topic)| topic));
+        let topic =
+            |channel: &str| topic_of(channel, true).map(|found| found.map(|(_, topic)| topic));
         assert_eq!(topic("agents"), Ok(Some(DISCOVERY.into())));
-        assert_eq!(topic(&format!("tasks/{ID}/stream")), Ok(Some(format!("task_stream:{ID}"))));
+        assert_eq!(
+            topic(&format!("tasks/{ID}/stream")),
+            Ok(Some(format!("task_stream:{ID}")))
+        );
         assert_eq!(topic("workflows/1"), Ok(None));
-        for channel in ["tasks/", "tasks/1/stream", &format!("tasks/{ID}"), &format!("tasks/{ID}/stream/x")] {
-            assert_eq!(topic(channel), Err(Problem::ChannelNotAuthorized), "{channel}");
+        for channel in [
+            "tasks/",
+            "tasks/1/stream",
+            &format!("tasks/{ID}"),
+            &format!("tasks/{ID}/stream/x"),
+        ] {
+            assert_eq!(
+                topic(channel),
+                Err(Problem::ChannelNotAuthorized),
+                "{channel}"
+            );
         }
     }
 
     #[test]
     fn an_agent_is_online_as_long_as_it_has_a_connection() {
-        let meta =
-            |reference: &str, name: &str| json!({ "phx_ref": reference, "phx_ref_prev": "x", "name": name });
+        let meta = |reference: &str, name: &str| json!({ "phx_ref": reference, "phx_ref_prev": "x", "name": name });
         let mut online = Online::default();
         let state = json!({ "1": { "metas": [meta("a", "One"), meta("b", "One")] }, "own": { "metas": [meta("o", "Own")] } });
         let first = parsed(&online.begin("agents", "agent-own", &raw(&state)));
-        assert_eq!(first["joined"], json!([{ "peerId": "agent-1", "metadata": { "name": "One" } }]));
+        assert_eq!(
+            first["joined"],
+            json!([{ "peerId": "agent-1", "metadata": { "name": "One" } }])
+        );
         let mut change = |joins: Value, leaves: Value| -> Vec<Value> {
             let diff = raw(&json!({ "joins": joins, "leaves": leaves }));
-            online.change("agents", "agent-own", &diff).iter().map(|frame| parsed(frame)).collect()
+            online
+                .change("agents", "agent-own", &diff)
+                .iter()
+                .map(|frame| parsed(frame))
+                .collect()
         };
-        assert_eq!(change(json!({}), json!({ "1": { "metas": [meta("a", "One")] } })), Vec::<Value>::new());
+        assert_eq!(
+            change(json!({}), json!({ "1": { "metas": [meta("a", "One")] } })),
+            Vec::<Value>::new()
+        );
         let renamed = change(
             json!({ "1": { "metas": [meta("c", "Uno")] } }),
             json!({ "1": { "metas": [meta("b", "One")] } }),
@@ -367,11 +439,22 @@ mod tests {
         let heard = ServerMessage::read(&text).unwrap();
         assert_eq!((heard.join, heard.reference), (Some(1), Some(7)));
         assert_eq!((&*heard.topic, &*heard.event), ("t\"", "e"));
-        assert!(ServerMessage::read(r#"[null,null,"t","e",{}]"#).unwrap().reference.is_none());
-        let sent: Value = letter(ID.parse().unwrap(), &Json::of(&json!([1.5]))).parse().unwrap();
-        assert_eq!(sent, json!({ "to_agent_id": ID, "type": "direct", "payload": { "data": [1.5] } }));
+        assert!(
+            ServerMessage::read(r#"[null,null,"t","e",{}]"#)
+                .unwrap()
+                .reference
+                .is_none()
+        );
+        let sent: Value = letter(ID.parse().unwrap(), &Json::of(&json!([1.5])))
+            .parse()
+            .unwrap();
+        assert_eq!(
+            sent,
+            json!({ "to_agent_id": ID, "type": "direct", "payload": { "data": [1.5] } })
+        );
         let come = |kind: &str, payload: Value| {
-            let letter = json!({ "id": "m", "from_agent_id": ID, "type": kind, "payload": payload });
+            let letter =
+                json!({ "id": "m", "from_agent_id": ID, "type": kind, "payload": payload });
             parsed(&direct(&raw(&letter)).unwrap().1)
         };
         let from = format!("agent-{ID}");
@@ -385,9 +468,19 @@ mod tests {
         );
         let chunk = |data: Value| chunk(&format!("task_stream:{ID}"), &Json::of(&data), Some("k"));
         let fields: Value = chunk(json!("a")).unwrap().parse().unwrap();
-        assert_eq!(fields, json!({ "content": "a", "task_id": ID, "idempotency_key": "k" }));
+        assert_eq!(
+            fields,
+            json!({ "content": "a", "task_id": ID, "idempotency_key": "k" })
+        );
         assert_eq!(chunk(json!(7)), Err(INVALID_CHUNK));
-        let frame = parsed(&told(Some("c"), "stream.chunk", &raw(&json!({ "seq": 3, "content": "a" }))));
-        assert_eq!((&frame["seq"], &frame["data"]["payload"]["content"]), (&json!(3), &json!("a")));
+        let frame = parsed(&told(
+            Some("c"),
+            "stream.chunk",
+            &raw(&json!({ "seq": 3, "content": "a" })),
+        ));
+        assert_eq!(
+            (&frame["seq"], &frame["data"]["payload"]["content"]),
+            (&json!(3), &json!("a"))
+        );
     }
 }

@@ -11,7 +11,11 @@ pub struct FrameEntry {
 }
 
 const fn frame(name: &'static str, description: &'static str, schema: &'static str) -> FrameEntry {
-    FrameEntry { name, description, schema }
+    FrameEntry {
+        name,
+        description,
+        schema,
+    }
 }
 
 /// Client frames. Each may have a `requestId`, which the reply echoes.

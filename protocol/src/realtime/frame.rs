@@ -16,7 +16,12 @@ pub const PONG: &[u8] = br#"{"type":"pong"}"#;
 
 /// The first frame.
 #[must_use]
-pub fn welcome(peer: &str, expires_at: Option<i64>, now: Timestamp, metadata: Option<&Json>) -> Json {
+pub fn welcome(
+    peer: &str,
+    expires_at: Option<i64>,
+    now: Timestamp,
+    metadata: Option<&Json>,
+) -> Json {
     #[derive(Serialize)]
     #[serde(rename_all = "camelCase")]
     struct Welcome<'a> {
@@ -56,7 +61,9 @@ pub fn published(request: &str, kept: &MessageStamp) -> Vec<u8> {
 /// requested history was available.
 #[must_use]
 pub fn subscribed(request: &str, seq: u64, recovered: Option<bool>) -> Vec<u8> {
-    let recovered = recovered.map(|recovered| format!(r#","recovered":{recovered}"#)).unwrap_or_default();
+    let recovered = recovered
+        .map(|recovered| format!(r#","recovered":{recovered}"#))
+        .unwrap_or_default();
     format!(r#"{{"type":"ack","requestId":{request},"seq":{seq}{recovered}}}"#).into_bytes()
 }
 
@@ -69,7 +76,8 @@ pub fn asked(request: &str, id: InterventionId) -> Vec<u8> {
 /// Adds a group member's claim to a message frame.
 pub fn add_delivery(frame: &mut Vec<u8>, delivery: Delivery) {
     frame.pop();
-    frame.extend_from_slice(format!(r#","delivery":{}}}"#, Json::of(&delivery).as_str()).as_bytes());
+    frame
+        .extend_from_slice(format!(r#","delivery":{}}}"#, Json::of(&delivery).as_str()).as_bytes());
 }
 
 fn push_kept(out: &mut Vec<u8>, MessageStamp { id, seq, ts }: &MessageStamp) {
@@ -194,7 +202,13 @@ pub fn with_request(said: &Json, request: &str) -> Json {
 
 /// Encodes a message's envelope.
 #[must_use]
-pub fn say(by: u64, from: &str, metadata: Option<&Json>, data: &Json, channel: Option<&str>) -> Json {
+pub fn say(
+    by: u64,
+    from: &str,
+    metadata: Option<&Json>,
+    data: &Json,
+    channel: Option<&str>,
+) -> Json {
     let mut out = Vec::with_capacity(data.as_bytes().len() + 128);
     out.extend_from_slice(format!("{{\"by\":{by},\"from\":").as_bytes());
     write_string(&mut out, from);
@@ -230,7 +244,8 @@ mod tests {
         );
         assert_eq!(text(ack("\"r\"")), r#"{"type":"ack","requestId":"r"}"#);
         for problem in Problem::ALL {
-            let frame: serde_json::Value = serde_json::from_slice(&error(*problem, Some("\"r\""))).unwrap();
+            let frame: serde_json::Value =
+                serde_json::from_slice(&error(*problem, Some("\"r\""))).unwrap();
             assert_eq!(
                 (frame["code"].as_str(), frame["requestId"].as_str()),
                 (Some(problem.code()), Some("r"))
@@ -249,34 +264,58 @@ mod tests {
             said.write_frame(&mut out, "c/1", with_metadata);
             text(out)
         };
-        assert_eq!(frame(false), r#"{"type":"message","channel":"c/1","from":"a\"b","data":null}"#);
+        assert_eq!(
+            frame(false),
+            r#"{"type":"message","channel":"c/1","from":"a\"b","data":null}"#
+        );
         assert_eq!(
             frame(true),
             r#"{"type":"message","channel":"c/1","from":"a\"b","fromMetadata":{"n":1},"data":null}"#
         );
         let mut out = Vec::new();
         said.write_direct_frame(&mut out);
-        assert_eq!(text(out), r#"{"type":"direct","from":"a\"b","fromMetadata":{"n":1},"data":null}"#);
+        assert_eq!(
+            text(out),
+            r#"{"type":"direct","from":"a\"b","fromMetadata":{"n":1},"data":null}"#
+        );
         let mut out = Vec::new();
-        Message::read(&with_request(&say(7, "a", None, &Json::null(), None), "\"r\""))
-            .unwrap()
-            .write_direct_frame(&mut out);
-        assert_eq!(text(out), r#"{"type":"direct","from":"a","data":null,"requestId":"r"}"#);
+        Message::read(&with_request(
+            &say(7, "a", None, &Json::null(), None),
+            "\"r\"",
+        ))
+        .unwrap()
+        .write_direct_frame(&mut out);
+        assert_eq!(
+            text(out),
+            r#"{"type":"direct","from":"a","data":null,"requestId":"r"}"#
+        );
     }
 
     #[test]
     fn messages_that_are_kept_say_where_they_stand() {
-        let kept = MessageStamp { id: MessageId::from_bytes([1; 16]), seq: 7, ts: 1_500 };
+        let kept = MessageStamp {
+            id: MessageId::from_bytes([1; 16]),
+            seq: 7,
+            ts: 1_500,
+        };
         let json = with_kept(&say(7, "a", None, &Json::null(), None), &kept, None);
         let mut out = Vec::new();
-        Message::read(&json).unwrap().write_frame(&mut out, "c", true);
+        Message::read(&json)
+            .unwrap()
+            .write_frame(&mut out, "c", true);
         let known = r#""id":"01010101-0101-0101-0101-010101010101","seq":7,"ts":1500"#;
         assert_eq!(
             text(out),
             format!(r#"{{"type":"message","channel":"c","from":"a","data":null,{known}}}"#)
         );
-        assert_eq!(text(published("\"r\"", &kept)), format!(r#"{{"type":"ack","requestId":"r",{known}}}"#));
-        assert_eq!(text(subscribed("1", 7, None)), r#"{"type":"ack","requestId":1,"seq":7}"#);
+        assert_eq!(
+            text(published("\"r\"", &kept)),
+            format!(r#"{{"type":"ack","requestId":"r",{known}}}"#)
+        );
+        assert_eq!(
+            text(subscribed("1", 7, None)),
+            r#"{"type":"ack","requestId":1,"seq":7}"#
+        );
         assert_eq!(
             text(subscribed("1", 7, Some(false))),
             r#"{"type":"ack","requestId":1,"seq":7,"recovered":false}"#

@@ -48,10 +48,18 @@ pub struct Claims {
     /// Sent only to the peer itself, in `welcome`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metadata: Option<Json>,
-    #[serde(default, rename = "peerMetadata", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        rename = "peerMetadata",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub peer_metadata: Option<Json>,
     /// Makes this an end user's token, for these capabilities and agents. `channels` then defaults to none.
-    #[serde(default, deserialize_with = "targets", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "targets",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub targets: Option<Vec<String>>,
     /// The tags of an end user's tasks, if it is an object. Older tokens may use the name for something else.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -59,7 +67,9 @@ pub struct Claims {
 }
 
 /// Older tokens may use the name for something else, and must go on working.
-fn targets<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+fn targets<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Vec<String>>, D::Error> {
     Ok(Json::deserialize(deserializer)?.parse().ok())
 }
 
@@ -103,24 +113,38 @@ struct Described {
 
 impl Described {
     fn new(peer: &str, metadata: Json) -> Box<Self> {
-        Box::new(Self { entry: entry(peer, Some(&metadata)), metadata })
+        Box::new(Self {
+            entry: entry(peer, Some(&metadata)),
+            metadata,
+        })
     }
 }
 
 /// Checks that a token's metadata, if present, is an object of at most `bytes_max` bytes.
 pub fn check_metadata(metadata: Option<&Json>, bytes_max: usize) -> Result<(), Denied> {
-    let fits = |json: &Json| json.as_bytes().starts_with(b"{") && json.as_bytes().len() <= bytes_max;
-    if metadata.is_none_or(fits) { Ok(()) } else { Err(Denied::Invalid) }
+    let fits =
+        |json: &Json| json.as_bytes().starts_with(b"{") && json.as_bytes().len() <= bytes_max;
+    if metadata.is_none_or(fits) {
+        Ok(())
+    } else {
+        Err(Denied::Invalid)
+    }
 }
 
 impl Claims {
     /// Checks what does not depend on the token's key. Returns its subject, and its expiry in Unix seconds. The caller
     /// checks the subject, as a peer's id or as an end user's name.
     pub fn check(&self, now: Timestamp) -> Result<(String, i64), Denied> {
-        #[allow(clippy::cast_precision_loss, reason = "milliseconds since 1970 are exact")]
+        #[allow(
+            clippy::cast_precision_loss,
+            reason = "milliseconds since 1970 are exact"
+        )]
         let now_s = now.unix_ms() as f64 / 1_000.0;
         let peer = self.sub.clone().ok_or(Denied::Invalid)?;
-        let exp = self.exp.filter(|exp| exp.is_finite()).ok_or(Denied::Invalid)?;
+        let exp = self
+            .exp
+            .filter(|exp| exp.is_finite())
+            .ok_or(Denied::Invalid)?;
         if exp <= now_s {
             return Err(Denied::Expired);
         }
@@ -145,16 +169,30 @@ impl Claims {
             Some(channels) => Some(Patterns::read(channels).map_err(|_| Denied::Invalid)?),
             None => None,
         };
-        if channels.as_ref().is_some_and(|channels| channels.are_outside(&key.channel_patterns)) {
+        if channels
+            .as_ref()
+            .is_some_and(|channels| channels.are_outside(&key.channel_patterns))
+        {
             return Err(Denied::Outside);
         }
         let actions = match &self.permissions {
             Some(names) => Actions::named(names.iter().map(String::as_str)).and(key.actions),
             None => key.actions,
         };
-        let described = self.peer_metadata.map(|metadata| Described::new(&peer, metadata));
-        let terms = Terms { expires_at, channels: channels.map(Box::new), described };
-        Ok(Grant { key, peer: peer.into(), actions, terms: Some(Box::new(terms)) })
+        let described = self
+            .peer_metadata
+            .map(|metadata| Described::new(&peer, metadata));
+        let terms = Terms {
+            expires_at,
+            channels: channels.map(Box::new),
+            described,
+        };
+        Ok(Grant {
+            key,
+            peer: peer.into(),
+            actions,
+            terms: Some(Box::new(terms)),
+        })
     }
 }
 
@@ -169,12 +207,22 @@ impl Grant {
     /// All the permissions of a key, for this peer.
     #[must_use]
     pub fn of_key(key: Arc<AppKey>, peer: SmolStr) -> Self {
-        Self { actions: key.actions, key, peer, terms: None }
+        Self {
+            actions: key.actions,
+            key,
+            peer,
+            terms: None,
+        }
     }
 
     /// An agent's permissions as a peer of the bound app.
     #[must_use]
-    pub fn of_agent(app: &App, principal: &Principal, peer: SmolStr, metadata: Option<Json>) -> Self {
+    pub fn of_agent(
+        app: &App,
+        principal: &Principal,
+        peer: SmolStr,
+        metadata: Option<Json>,
+    ) -> Self {
         let key = AppKey {
             // Reuse the credential's id, so that revoking it closes these connections.
             id: AppKeyId::from_bytes(*principal.credential.as_bytes()),
@@ -187,13 +235,27 @@ impl Grant {
             created_at: app.created_at,
             revoked_at: None,
         };
-        let expires_at = principal.expires_at.map(|end| end.unix_ms().div_euclid(1_000));
+        let expires_at = principal
+            .expires_at
+            .map(|end| end.unix_ms().div_euclid(1_000));
         let described = metadata.map(|metadata| Described::new(&peer, metadata));
-        let terms = Terms { expires_at, channels: None, described };
+        let terms = Terms {
+            expires_at,
+            channels: None,
+            described,
+        };
         let may_write = principal.scopes.allows(Scope::Write);
-        let actions =
-            if may_write { Actions::ALL } else { Actions::of(&[Action::Subscribe, Action::Presence]) };
-        Self { key: Arc::new(key), peer, actions, terms: Some(Box::new(terms)) }
+        let actions = if may_write {
+            Actions::ALL
+        } else {
+            Actions::of(&[Action::Subscribe, Action::Presence])
+        };
+        Self {
+            key: Arc::new(key),
+            peer,
+            actions,
+            terms: Some(Box::new(terms)),
+        }
     }
 
     /// In Unix seconds.
@@ -211,7 +273,10 @@ impl Grant {
     /// The peer as presence lists it.
     #[must_use]
     pub fn entry(&self) -> Json {
-        self.described().map_or_else(|| entry(&self.peer, None), |described| described.entry.clone())
+        self.described().map_or_else(
+            || entry(&self.peer, None),
+            |described| described.entry.clone(),
+        )
     }
 
     fn described(&self) -> Option<&Described> {
@@ -225,18 +290,25 @@ impl Grant {
     /// Whether the token itself names a channel, and not only by a pattern.
     #[must_use]
     pub fn names(&self, channel: &str) -> bool {
-        self.channels().is_some_and(|channels| channels.written().iter().any(|written| written == channel))
+        self.channels()
+            .is_some_and(|channels| channels.written().iter().any(|written| written == channel))
     }
 
     /// Checks an action that has no channel.
     pub fn may(&self, action: Action) -> Result<(), Problem> {
-        if self.actions.allow(action) { Ok(()) } else { Err(Problem::ActionNotPermitted) }
+        if self.actions.allow(action) {
+            Ok(())
+        } else {
+            Err(Problem::ActionNotPermitted)
+        }
     }
 
     /// Checks that the action is permitted, and that both key and token cover the channel.
     pub fn may_on(&self, action: Action, channel: &str) -> Result<(), Problem> {
         self.may(action)?;
-        let is_named = self.channels().is_none_or(|channels| channels.match_name(channel));
+        let is_named = self
+            .channels()
+            .is_none_or(|channels| channels.match_name(channel));
         if is_named && self.key.channel_patterns.match_name(channel) {
             Ok(())
         } else {
@@ -247,7 +319,9 @@ impl Grant {
     /// Checks that subscribing is permitted on every channel that the pattern matches.
     pub fn may_listen(&self, pattern: &Pattern) -> Result<(), Problem> {
         self.may(Action::Subscribe)?;
-        let is_named = self.channels().is_none_or(|channels| channels.cover(pattern));
+        let is_named = self
+            .channels()
+            .is_none_or(|channels| channels.cover(pattern));
         if is_named && self.key.channel_patterns.cover(pattern) {
             Ok(())
         } else {
@@ -265,7 +339,11 @@ mod tests {
 
     const NOW_S: i64 = 1_800_000_000;
 
-    fn granted(claims: serde_json::Value, patterns: &[&str], actions: &[&str]) -> Result<Grant, Denied> {
+    fn granted(
+        claims: serde_json::Value,
+        patterns: &[&str],
+        actions: &[&str],
+    ) -> Result<Grant, Denied> {
         let patterns = patterns.iter().map(|text| (*text).to_owned()).collect();
         let key = AppKey {
             id: AppKeyId::from_bytes([1; 16]),
@@ -286,7 +364,10 @@ mod tests {
     fn what_a_token_may_say_is_bounded() {
         let claims = |more: serde_json::Value| {
             let mut claims = json!({ "sub": "a", "exp": NOW_S + 60 });
-            claims.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+            claims
+                .as_object_mut()
+                .unwrap()
+                .extend(more.as_object().unwrap().clone());
             granted(claims, &["**"], &["publish"]).err()
         };
         for (more, denied) in [
@@ -304,7 +385,10 @@ mod tests {
             (json!({ "sub": null }), Some(Denied::Invalid)),
             (json!({ "metadata": { "iceServers": [] } }), None),
             (json!({ "metadata": "x" }), Some(Denied::Invalid)),
-            (json!({ "peerMetadata": { "x": "y".repeat(4_100) } }), Some(Denied::Invalid)),
+            (
+                json!({ "peerMetadata": { "x": "y".repeat(4_100) } }),
+                Some(Denied::Invalid),
+            ),
             (json!({ "channels": vec!["a"; 101] }), Some(Denied::Invalid)),
             (json!({ "channels": [""] }), Some(Denied::Invalid)),
         ] {
@@ -315,12 +399,14 @@ mod tests {
     #[test]
     fn no_token_widens_its_key() {
         let token = |channels: &[&str], permissions: &[&str]| {
-            let claims =
-                json!({ "sub": "a", "exp": NOW_S + 60, "channels": channels, "permissions": permissions });
+            let claims = json!({ "sub": "a", "exp": NOW_S + 60, "channels": channels, "permissions": permissions });
             granted(claims, &["room/*", "news"], &["publish", "subscribe"])
         };
         assert_eq!(token(&["**"], &["publish"]).err(), Some(Denied::Outside));
-        assert_eq!(token(&["other/1"], &["publish"]).err(), Some(Denied::Outside));
+        assert_eq!(
+            token(&["other/1"], &["publish"]).err(),
+            Some(Denied::Outside)
+        );
         let grant = token(&["room/1", "other/1"], &["publish", "send"]).unwrap();
         for (channel, problem) in [
             ("room/1", None),
@@ -328,14 +414,35 @@ mod tests {
             ("other/1", Some(Problem::ChannelNotAuthorized)),
             ("news", Some(Problem::ChannelNotAuthorized)),
         ] {
-            assert_eq!(grant.may_on(Action::Publish, channel).err(), problem, "{channel}");
+            assert_eq!(
+                grant.may_on(Action::Publish, channel).err(),
+                problem,
+                "{channel}"
+            );
         }
         assert_eq!(grant.may(Action::Send), Err(Problem::ActionNotPermitted));
-        assert_eq!(grant.may_on(Action::Subscribe, "room/1"), Err(Problem::ActionNotPermitted));
-        let grant = granted(json!({ "sub": "a", "exp": NOW_S + 60 }), &["room/*"], &["subscribe"]).unwrap();
+        assert_eq!(
+            grant.may_on(Action::Subscribe, "room/1"),
+            Err(Problem::ActionNotPermitted)
+        );
+        let grant = granted(
+            json!({ "sub": "a", "exp": NOW_S + 60 }),
+            &["room/*"],
+            &["subscribe"],
+        )
+        .unwrap();
         assert_eq!(grant.may_on(Action::Subscribe, "room/2"), Ok(()));
-        for (pattern, may) in [("room/*", true), ("room/a*", true), ("room/**", false), ("*", false)] {
-            assert_eq!(grant.may_listen(&Pattern::parse(pattern).unwrap()).is_ok(), may, "{pattern}");
+        for (pattern, may) in [
+            ("room/*", true),
+            ("room/a*", true),
+            ("room/**", false),
+            ("*", false),
+        ] {
+            assert_eq!(
+                grant.may_listen(&Pattern::parse(pattern).unwrap()).is_ok(),
+                may,
+                "{pattern}"
+            );
         }
     }
 }

@@ -19,8 +19,10 @@ const OPTIONS_MAX: usize = 100;
 pub(super) const INVALID_DEADLINE: Problem = Problem::Invalid(
     "`deadline_ms` (or `deadlineMs`) must be a whole number from 1 to 2592000000, which is 30 days.",
 );
-pub(super) const INVALID_OPTIONS: Problem = Problem::Invalid("`options` must be a list of 1 to 100 answers.");
-const INVALID_DEFAULT: Problem = Problem::Invalid("`default` must be one of the values in `options`.");
+pub(super) const INVALID_OPTIONS: Problem =
+    Problem::Invalid("`options` must be a list of 1 to 100 answers.");
+const INVALID_DEFAULT: Problem =
+    Problem::Invalid("`default` must be one of the values in `options`.");
 
 /// A question to ask.
 #[derive(Clone, Debug, Deserialize, ToSchema)]
@@ -78,14 +80,22 @@ pub struct Intervention {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub options: Option<Vec<Json>>,
     /// The answer that applies if the deadline passes.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "given")]
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "given"
+    )]
     pub default: Option<Json>,
     /// When it was asked, in milliseconds since 1970.
     pub ts: i64,
     /// The deadline for answering.
     pub deadline: i64,
     /// The answer.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "given")]
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "given"
+    )]
     pub answer: Option<Json>,
     /// When it was settled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -94,7 +104,11 @@ pub struct Intervention {
 
 /// Compares JSON by value.
 fn is_same(a: &Json, b: &Json) -> bool {
-    a == b || a.parse::<Value>().ok().zip(b.parse::<Value>().ok()).is_some_and(|(a, b)| a == b)
+    a == b
+        || a.parse::<Value>()
+            .ok()
+            .zip(b.parse::<Value>().ok())
+            .is_some_and(|(a, b)| a == b)
 }
 
 impl Question {
@@ -102,18 +116,36 @@ impl Question {
     ///
     /// # Errors
     /// `invalid_peer_id`, or a field is out of bounds.
-    pub fn ask(self, from: &str, id: InterventionId, now: Timestamp) -> Result<Intervention, Problem> {
-        let Self { to, question, options, deadline_ms, default, key, .. } = self;
+    pub fn ask(
+        self,
+        from: &str,
+        id: InterventionId,
+        now: Timestamp,
+    ) -> Result<Intervention, Problem> {
+        let Self {
+            to,
+            question,
+            options,
+            deadline_ms,
+            default,
+            key,
+            ..
+        } = self;
         check_peer(&to)?;
         check_peer(from)?;
         key.as_deref().map(check_key).transpose()?;
         let fits = |default: &Json| {
-            options.as_ref().is_none_or(|options| options.iter().any(|option| is_same(option, default)))
+            options
+                .as_ref()
+                .is_none_or(|options| options.iter().any(|option| is_same(option, default)))
         };
         if !(1..=DEADLINE_MS_MAX).contains(&deadline_ms) {
             return Err(INVALID_DEADLINE);
         }
-        if options.as_ref().is_some_and(|options| options.is_empty() || options.len() > OPTIONS_MAX) {
+        if options
+            .as_ref()
+            .is_some_and(|options| options.is_empty() || options.len() > OPTIONS_MAX)
+        {
             return Err(INVALID_OPTIONS);
         }
         if default.as_ref().is_some_and(|default| !fits(default)) {
@@ -149,7 +181,10 @@ impl Intervention {
             return Err(Problem::NoQuestion);
         }
         if self.status == Status::Answered
-            && self.answer.as_ref().is_some_and(|known| is_same(known, &answer))
+            && self
+                .answer
+                .as_ref()
+                .is_some_and(|known| is_same(known, &answer))
         {
             // A retry: the first acknowledgement may have been lost.
             return Ok(None);
@@ -157,7 +192,10 @@ impl Intervention {
         if self.status != Status::Open || now.unix_ms() >= self.deadline {
             return Err(Problem::AlreadyAnswered);
         }
-        if self.options.as_ref().is_some_and(|options| !options.iter().any(|option| is_same(option, &answer)))
+        if self
+            .options
+            .as_ref()
+            .is_some_and(|options| !options.iter().any(|option| is_same(option, &answer)))
         {
             return Err(Problem::NoSuchOption);
         }
@@ -167,7 +205,11 @@ impl Intervention {
     /// Settles the intervention at its deadline, with the default answer if there is one.
     #[must_use]
     pub fn end(&self, now: Timestamp) -> Self {
-        let status = if self.default.is_some() { Status::Default } else { Status::Expired };
+        let status = if self.default.is_some() {
+            Status::Default
+        } else {
+            Status::Expired
+        };
         self.settled(status, self.default.clone(), now)
     }
 
@@ -178,7 +220,12 @@ impl Intervention {
     }
 
     fn settled(&self, status: Status, answer: Option<Json>, now: Timestamp) -> Self {
-        Self { status, answer, settled: Some(now.unix_ms()), ..self.clone() }
+        Self {
+            status,
+            answer,
+            settled: Some(now.unix_ms()),
+            ..self.clone()
+        }
     }
 
     /// The `intervention` frame while open; afterwards `intervention_reply` with the answer.
@@ -199,9 +246,23 @@ impl Intervention {
             frame.extend_from_slice(&Json::of(self).as_bytes()[1..]);
             return Json::from_trusted_bytes(frame.into());
         }
-        let Self { id, status, to, answer, settled, .. } = self;
+        let Self {
+            id,
+            status,
+            to,
+            answer,
+            settled,
+            ..
+        } = self;
         let r#type = "intervention_reply";
-        Json::of(&Settled { r#type, id: *id, status: *status, to, answer: answer.as_ref(), ts: *settled })
+        Json::of(&Settled {
+            r#type,
+            id: *id,
+            status: *status,
+            to,
+            answer: answer.as_ref(),
+            ts: *settled,
+        })
     }
 }
 
@@ -217,7 +278,10 @@ mod tests {
 
     fn ask(more: Value) -> Result<Intervention, Problem> {
         let mut question = json!({ "to": "ada", "question": "Pay?", "deadline_ms": 100 });
-        question.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        question
+            .as_object_mut()
+            .unwrap()
+            .extend(more.as_object().unwrap().clone());
         let question: Question = serde_json::from_value(question).unwrap();
         question.ask("agent", InterventionId::from_bytes([2; 16]), at(0))
     }
@@ -232,10 +296,16 @@ mod tests {
             (json!({}), None),
             (json!({ "to": "" }), Some(Problem::InvalidPeerId)),
             (json!({ "deadline_ms": 0 }), Some(INVALID_DEADLINE)),
-            (json!({ "deadline_ms": 2_592_000_001_u64 }), Some(INVALID_DEADLINE)),
+            (
+                json!({ "deadline_ms": 2_592_000_001_u64 }),
+                Some(INVALID_DEADLINE),
+            ),
             (json!({ "options": [] }), Some(INVALID_OPTIONS)),
             (json!({ "options": ["yes", null], "default": null }), None),
-            (json!({ "options": ["yes", "no"], "default": "maybe" }), Some(INVALID_DEFAULT)),
+            (
+                json!({ "options": ["yes", "no"], "default": "maybe" }),
+                Some(INVALID_DEFAULT),
+            ),
             (json!({ "idempotencyKey": "" }), check_key("").err()),
         ] {
             assert_eq!(ask(more.clone()).err(), problem, "{more}");
@@ -246,14 +316,32 @@ mod tests {
     fn it_is_answered_once_by_whom_it_was_asked() {
         let asked = ask(json!({ "options": ["yes", { "only": 1 }] })).unwrap();
         let answer = |asked: &Intervention, by, answer, ms| asked.answer(by, json(answer), at(ms));
-        assert_eq!(answer(&asked, "eve", json!("yes"), 1), Err(Problem::NoQuestion));
-        assert_eq!(answer(&asked, "ada", json!("maybe"), 1), Err(Problem::NoSuchOption));
-        assert_eq!(answer(&asked, "ada", json!("yes"), 100), Err(Problem::AlreadyAnswered));
+        assert_eq!(
+            answer(&asked, "eve", json!("yes"), 1),
+            Err(Problem::NoQuestion)
+        );
+        assert_eq!(
+            answer(&asked, "ada", json!("maybe"), 1),
+            Err(Problem::NoSuchOption)
+        );
+        assert_eq!(
+            answer(&asked, "ada", json!("yes"), 100),
+            Err(Problem::AlreadyAnswered)
+        );
         let spaced = Json::from_trusted_bytes(br#"{ "only" : 1 }"#.to_vec().into());
         let answered = asked.answer("ada", spaced, at(99)).unwrap().unwrap();
-        assert_eq!((answered.status, answered.settled), (Status::Answered, Some(1_099)));
-        assert_eq!(answer(&answered, "ada", json!({ "only": 1 }), 500), Ok(None));
-        assert_eq!(answer(&answered, "ada", json!("yes"), 2), Err(Problem::AlreadyAnswered));
+        assert_eq!(
+            (answered.status, answered.settled),
+            (Status::Answered, Some(1_099))
+        );
+        assert_eq!(
+            answer(&answered, "ada", json!({ "only": 1 }), 500),
+            Ok(None)
+        );
+        assert_eq!(
+            answer(&answered, "ada", json!("yes"), 2),
+            Err(Problem::AlreadyAnswered)
+        );
     }
 
     #[test]
@@ -263,12 +351,21 @@ mod tests {
             (ended.status, ended.answer)
         };
         assert_eq!(ended(json!({})), (Status::Expired, None));
-        assert_eq!(ended(json!({ "default": null })), (Status::Default, Some(Json::null())));
+        assert_eq!(
+            ended(json!({ "default": null })),
+            (Status::Default, Some(Json::null()))
+        );
         let asked = ask(json!({})).unwrap();
         assert_eq!(asked.cancel(at(1)).status, Status::Cancelled);
         let frame: Value = asked.frame().parse().unwrap();
-        assert_eq!((&frame["type"], &frame["question"]), (&json!("intervention"), &json!("Pay?")));
+        assert_eq!(
+            (&frame["type"], &frame["question"]),
+            (&json!("intervention"), &json!("Pay?"))
+        );
         let frame: Value = asked.end(at(100)).frame().parse().unwrap();
-        assert_eq!((&frame["type"], &frame["status"]), (&json!("intervention_reply"), &json!("expired")));
+        assert_eq!(
+            (&frame["type"], &frame["status"]),
+            (&json!("intervention_reply"), &json!("expired"))
+        );
     }
 }

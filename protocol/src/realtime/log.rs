@@ -117,14 +117,25 @@ pub struct Batch {
 impl Batch {
     /// Assigns the next seq, or returns the original for a duplicate.
     pub fn take(&mut self, publication: &Publication) -> Stored {
-        let Publication { channel, id, now, key, said, .. } = publication;
+        let Publication {
+            channel,
+            id,
+            now,
+            key,
+            said,
+            ..
+        } = publication;
         if let Some(known) = key.and_then(|key| self.known.get(&(*channel, key))) {
             return Stored::Before(*known);
         }
         let position = self.positions.entry(*channel).or_default();
         position.seq += 1;
         position.bytes += said.as_bytes().len() as u64;
-        let kept = MessageStamp { id: *id, seq: position.seq, ts: now.unix_ms() };
+        let kept = MessageStamp {
+            id: *id,
+            seq: position.seq,
+            ts: now.unix_ms(),
+        };
         if let Some(key) = key {
             self.known.insert((*channel, *key), kept);
         }
@@ -146,7 +157,12 @@ pub struct InOrder<T> {
 
 impl<T> Default for InOrder<T> {
     fn default() -> Self {
-        Self { position: None, position_at: 0, heard_of: 0, early: BTreeMap::new() }
+        Self {
+            position: None,
+            position_at: 0,
+            heard_of: 0,
+            early: BTreeMap::new(),
+        }
     }
 }
 
@@ -174,9 +190,14 @@ impl<T> InOrder<T> {
 
     /// Takes a message and returns those that are now deliverable, in order.
     pub fn hear(&mut self, seq: u64, ts: i64, message: T, now_ms: i64) -> Vec<T> {
-        if self.position.is_some_and(|position| seq <= position) && ts > self.position_at + CLOCKS_DIFFER_MS {
+        if self.position.is_some_and(|position| seq <= position)
+            && ts > self.position_at + CLOCKS_DIFFER_MS
+        {
             // The channel expired while idle, and its numbering has restarted.
-            *self = Self { position: Some(seq - 1), ..Self::default() };
+            *self = Self {
+                position: Some(seq - 1),
+                ..Self::default()
+            };
         }
         self.position_at = now_ms;
         self.heard_of = self.heard_of.max(seq);
@@ -198,7 +219,10 @@ impl<T> InOrder<T> {
 
     fn next(&mut self) -> Vec<T> {
         let mut next = Vec::new();
-        while let Some(message) = self.position.and_then(|position| self.early.remove(&(position + 1))) {
+        while let Some(message) = self
+            .position
+            .and_then(|position| self.early.remove(&(position + 1)))
+        {
             self.position = self.position.map(|position| position + 1);
             next.push(message);
         }
@@ -209,7 +233,10 @@ impl<T> InOrder<T> {
     #[must_use]
     pub fn gap(&self) -> Option<(u64, u64)> {
         let position = self.position?;
-        let up_to = self.early.first_key_value().map_or(self.heard_of, |(seq, _)| seq - 1);
+        let up_to = self
+            .early
+            .first_key_value()
+            .map_or(self.heard_of, |(seq, _)| seq - 1);
         (up_to > position).then_some((position, up_to))
     }
 
@@ -227,11 +254,18 @@ mod tests {
     fn a_message_is_told_once_and_in_order() {
         let mut order: InOrder<i32> = InOrder::default();
         assert_eq!(order.hear(8, 0, 8, 0), [0; 0]);
-        assert_eq!(order.gap(), None, "nothing is missing before it is known where to begin");
+        assert_eq!(
+            order.gap(),
+            None,
+            "nothing is missing before it is known where to begin"
+        );
         assert_eq!(order.begin(6, 0), [0; 0]);
         assert_eq!(order.gap(), Some((6, 7)));
         assert_eq!(order.hear(7, 0, 7, 0), [7, 8]);
-        assert_eq!((order.hear(7, 0, 7, 0), order.hear(8, 0, 8, 0)), (Vec::new(), Vec::new()));
+        assert_eq!(
+            (order.hear(7, 0, 7, 0), order.hear(8, 0, 8, 0)),
+            (Vec::new(), Vec::new())
+        );
         assert_eq!(order.hear(9, 0, 9, 0), [9]);
         assert_eq!(order.hear(12, 0, 12, 0), [0; 0]);
         assert_eq!(order.gap(), Some((9, 11)));
@@ -274,10 +308,23 @@ mod tests {
             key: key.map(|key| [key; 32]),
             said: Json::null(),
         };
-        let kept = |n: u8, seq| MessageStamp { id: MessageId::from_bytes([n; 16]), seq, ts: i64::from(n) };
-        assert_eq!(batch.take(&publication(1, Some(7))), Stored::New(kept(1, 1)));
+        let kept = |n: u8, seq| MessageStamp {
+            id: MessageId::from_bytes([n; 16]),
+            seq,
+            ts: i64::from(n),
+        };
+        assert_eq!(
+            batch.take(&publication(1, Some(7))),
+            Stored::New(kept(1, 1))
+        );
         assert_eq!(batch.take(&publication(2, None)), Stored::New(kept(2, 2)));
-        assert_eq!(batch.take(&publication(3, Some(7))), Stored::Before(kept(1, 1)));
-        assert_eq!(batch.take(&publication(4, Some(8))), Stored::New(kept(4, 3)));
+        assert_eq!(
+            batch.take(&publication(3, Some(7))),
+            Stored::Before(kept(1, 1))
+        );
+        assert_eq!(
+            batch.take(&publication(4, Some(8))),
+            Stored::New(kept(4, 3))
+        );
     }
 }

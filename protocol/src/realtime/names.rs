@@ -16,18 +16,31 @@ pub fn is_printable(character: char) -> bool {
 
 /// Rejects malformed and reserved channel names.
 pub fn check_channel(name: &str) -> Result<(), Problem> {
-    if name.is_empty() || !name.chars().all(is_printable) || name.chars().count() > CHANNEL_CHARS_MAX {
+    if name.is_empty()
+        || !name.chars().all(is_printable)
+        || name.chars().count() > CHANNEL_CHARS_MAX
+    {
         return Err(Problem::InvalidChannel);
     }
-    let begins =
-        |prefix: &&str| name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix));
-    if RESERVED.iter().any(begins) { Err(Problem::ChannelReserved) } else { Ok(()) }
+    let begins = |prefix: &&str| {
+        name.get(..prefix.len())
+            .is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+    };
+    if RESERVED.iter().any(begins) {
+        Err(Problem::ChannelReserved)
+    } else {
+        Ok(())
+    }
 }
 
 /// Checks the id of a peer.
 pub fn check_peer(id: &str) -> Result<(), Problem> {
     let fits = !id.is_empty() && id.len() <= PEER_BYTES_MAX && id.chars().all(is_printable);
-    if fits { Ok(()) } else { Err(Problem::InvalidPeerId) }
+    if fits {
+        Ok(())
+    } else {
+        Err(Problem::InvalidPeerId)
+    }
 }
 
 #[cfg(test)]

@@ -61,7 +61,9 @@ pub struct Namespace {
 /// The namespace of a channel: of several, the one with the longest prefix.
 #[must_use]
 pub fn of<'a>(namespaces: &'a [Namespace], channel: &str) -> Option<&'a Namespace> {
-    let fitting = namespaces.iter().filter(|namespace| channel.starts_with(&namespace.prefix));
+    let fitting = namespaces
+        .iter()
+        .filter(|namespace| channel.starts_with(&namespace.prefix));
     fitting.max_by_key(|namespace| namespace.prefix.len())
 }
 
@@ -105,9 +107,15 @@ pub fn is_group(name: &str) -> bool {
 /// `room?last=10`. `None` for an ordinary name.
 #[must_use]
 pub fn split_options(name: &str) -> Option<(&str, Result<SubscribeOptions, Problem>)> {
-    let (channel, query) = name.split_once('?').filter(|(channel, _)| !channel.is_empty())?;
+    let (channel, query) = name
+        .split_once('?')
+        .filter(|(channel, _)| !channel.is_empty())?;
     let params = Params::parse(query).ok()?;
-    let is_wish = |name: &str| ["since", "last", "group"].iter().any(|wish| wish.eq_ignore_ascii_case(name));
+    let is_wish = |name: &str| {
+        ["since", "last", "group"]
+            .iter()
+            .any(|wish| wish.eq_ignore_ascii_case(name))
+    };
     if !params.iter().any(|(name, _)| is_wish(name)) {
         return None;
     }
@@ -119,7 +127,9 @@ pub fn split_options(name: &str) -> Option<(&str, Result<SubscribeOptions, Probl
             ("since", Some(seq)) => wishes.from = Some(Start::Since(seq)),
             ("last", Some(count)) => wishes.from = wishes.from.or(Some(Start::Last(count))),
             ("group", _) if is_group(text) => wishes.group = Some(text.to_owned()),
-            ("slots", Some(slots)) if slots <= SLOTS_MAX as u64 => wishes.slots = Some(slots as usize),
+            ("slots", Some(slots)) if slots <= SLOTS_MAX as u64 => {
+                wishes.slots = Some(slots as usize)
+            }
             ("slots", _) => return Some((channel, Err(INVALID_SLOTS))),
             ("since", _) => return Some((channel, Err(INVALID_SINCE))),
             ("last", _) => return Some((channel, Err(INVALID_LAST))),
@@ -136,8 +146,16 @@ mod tests {
 
     #[test]
     fn the_longest_prefix_counts() {
-        let namespace = |prefix: &str| Namespace { prefix: prefix.into(), history: None, groups: false };
-        let all = [namespace("jobs"), namespace("jobs/urgent/"), namespace("é/")];
+        let namespace = |prefix: &str| Namespace {
+            prefix: prefix.into(),
+            history: None,
+            groups: false,
+        };
+        let all = [
+            namespace("jobs"),
+            namespace("jobs/urgent/"),
+            namespace("é/"),
+        ];
         let found = |channel| of(&all, channel).map(|namespace| namespace.prefix.as_str());
         for (channel, prefix) in [
             ("jobs", Some("jobs")),
@@ -155,13 +173,29 @@ mod tests {
     #[test]
     fn wishes_may_stand_behind_the_name() {
         let wishes = |from, group: Option<&str>| {
-            Ok(SubscribeOptions { from, group: group.map(Into::into), slots: None })
+            Ok(SubscribeOptions {
+                from,
+                group: group.map(Into::into),
+                slots: None,
+            })
         };
         for (name, read) in [
-            ("jobs?group=researchers", Some(("jobs", wishes(None, Some("researchers"))))),
-            ("jobs?group=R%20%26%20D", Some(("jobs", wishes(None, Some("R & D"))))),
-            ("room/1?last=10", Some(("room/1", wishes(Some(Start::Last(10)), None)))),
-            ("room/1?since=0", Some(("room/1", wishes(Some(Start::Since(0)), None)))),
+            (
+                "jobs?group=researchers",
+                Some(("jobs", wishes(None, Some("researchers")))),
+            ),
+            (
+                "jobs?group=R%20%26%20D",
+                Some(("jobs", wishes(None, Some("R & D")))),
+            ),
+            (
+                "room/1?last=10",
+                Some(("room/1", wishes(Some(Start::Last(10)), None))),
+            ),
+            (
+                "room/1?since=0",
+                Some(("room/1", wishes(Some(Start::Since(0)), None))),
+            ),
             ("jobs", None),
             ("jobs?", None),
             ("?group=a", None),
@@ -172,7 +206,10 @@ mod tests {
             ("jobs?Group= a", Some(("jobs", wishes(None, Some("a"))))),
             ("jobs?group=", Some(("jobs", Err(INVALID_GROUP)))),
             ("jobs?last=x", Some(("jobs", Err(INVALID_LAST)))),
-            ("jobs?group=a&colour=red", Some(("jobs", Err(UNKNOWN_OPTION)))),
+            (
+                "jobs?group=a&colour=red",
+                Some(("jobs", Err(UNKNOWN_OPTION))),
+            ),
         ] {
             assert_eq!(split_options(name), read, "{name}");
         }

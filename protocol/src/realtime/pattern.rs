@@ -39,12 +39,18 @@ impl Places {
     }
 
     fn both(mut self, other: &Self) -> Self {
-        self.0.iter_mut().zip(other.0).for_each(|(word, other)| *word &= other);
+        self.0
+            .iter_mut()
+            .zip(other.0)
+            .for_each(|(word, other)| *word &= other);
         self
     }
 
     fn either(mut self, other: &Self) -> Self {
-        self.0.iter_mut().zip(other.0).for_each(|(word, other)| *word |= other);
+        self.0
+            .iter_mut()
+            .zip(other.0)
+            .for_each(|(word, other)| *word |= other);
         self
     }
 
@@ -108,13 +114,15 @@ impl Pattern {
         let mut parts = self.0.iter().enumerate();
         let wide = loop {
             match parts.next() {
-                Some((_, Part::Char(character))) if read.next() == Some(Part::Char(*character)) => {}
+                Some((_, Part::Char(character))) if read.next() == Some(Part::Char(*character)) => {
+                }
                 Some((_, Part::Char(_))) => return false,
                 Some((at, _)) => break at,
                 None => return read.next().is_none(),
             }
         };
-        let (mut runs, mut any, mut characters) = (Places::default(), Places::default(), Vec::new());
+        let (mut runs, mut any, mut characters) =
+            (Places::default(), Places::default(), Vec::new());
         for (at, part) in self.0.iter().enumerate().skip(wide) {
             match part {
                 Part::Run => runs.insert(at),
@@ -139,10 +147,15 @@ impl Pattern {
         places.insert(wide);
         places = past_empty_runs(places);
         for part in read {
-            let stays = if matches!(part, Part::Any | Part::Char('/')) { &any } else { &all };
+            let stays = if matches!(part, Part::Any | Part::Char('/')) {
+                &any
+            } else {
+                &all
+            };
             let mut next = places.both(stays);
             if let Part::Char(character) = part
-                && let Ok(found) = places_of.binary_search_by_key(&character, |(character, _)| *character)
+                && let Ok(found) =
+                    places_of.binary_search_by_key(&character, |(character, _)| *character)
             {
                 next = next.either(&places.both(&places_of[found].1).next());
             }
@@ -168,21 +181,41 @@ mod tests {
     #[test]
     fn names_fit_patterns() {
         for (text, names, others) in [
-            ("room", &["room"][..], &["", "Room", "room1", "roo", "room/1"][..]),
-            ("room/*", &["room/", "room/1", "room/a b"], &["room", "room/1/2", "rooms/1"]),
+            (
+                "room",
+                &["room"][..],
+                &["", "Room", "room1", "roo", "room/1"][..],
+            ),
+            (
+                "room/*",
+                &["room/", "room/1", "room/a b"],
+                &["room", "room/1/2", "rooms/1"],
+            ),
             ("room/**", &["room/", "room/1/2"], &["room"]),
             ("**", &["a", "a/b", "/"], &[]),
             ("*", &["a", ""], &["a/b"]),
-            ("devices/*/events", &["devices/7/events"], &["devices/7/8/events", "devices/events"]),
-            ("fleet/sensor-*/telemetry", &["fleet/sensor-1/telemetry"], &["fleet/other-1/telemetry"]),
+            (
+                "devices/*/events",
+                &["devices/7/events"],
+                &["devices/7/8/events", "devices/events"],
+            ),
+            (
+                "fleet/sensor-*/telemetry",
+                &["fleet/sensor-1/telemetry"],
+                &["fleet/other-1/telemetry"],
+            ),
             ("a**b*c", &["abc", "a/xb-c", "ab/bc"], &["ab/c", "abcd"]),
             (r"a\*b", &["a*b"], &["axb"]),
             (r"a\\b", &[r"a\b"], &[r"a\\b"]),
             ("***", &["a/b"], &[]),
             ("é*", &["é", "éß"], &["e"]),
         ] {
-            names.iter().for_each(|name| assert!(pattern(text).matches(name), "{text} {name}"));
-            others.iter().for_each(|name| assert!(!pattern(text).matches(name), "{text} {name}"));
+            names
+                .iter()
+                .for_each(|name| assert!(pattern(text).matches(name), "{text} {name}"));
+            others
+                .iter()
+                .for_each(|name| assert!(!pattern(text).matches(name), "{text} {name}"));
         }
         for invalid in ["", "a\nb", &"a".repeat(257)] {
             assert!(Pattern::parse(invalid).is_err(), "{invalid:?}");
@@ -215,7 +248,11 @@ mod tests {
             ("room/1", "room/*", false),
             ("*", "**", false),
         ] {
-            assert_eq!(pattern(outer).covers(&pattern(inner)), covered, "{outer} {inner}");
+            assert_eq!(
+                pattern(outer).covers(&pattern(inner)),
+                covered,
+                "{outer} {inner}"
+            );
         }
     }
 
@@ -231,7 +268,9 @@ mod tests {
     fn tried(parts: &[Part], name: &[char]) -> bool {
         match (parts.first(), name.first()) {
             (None, rest) => rest.is_none(),
-            (Some(Part::Char(wanted)), Some(next)) => wanted == next && tried(&parts[1..], &name[1..]),
+            (Some(Part::Char(wanted)), Some(next)) => {
+                wanted == next && tried(&parts[1..], &name[1..])
+            }
             (Some(Part::Char(_)), None) => false,
             (Some(run), next) => {
                 let may_stay = next.is_some_and(|next| *run == Part::Any || *next != '/');

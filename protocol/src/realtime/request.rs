@@ -117,24 +117,38 @@ fn text(value: Option<&RawValue>) -> Option<String> {
 
 /// Parses a whole number from a JSON number or string.
 fn number(value: Option<&RawValue>, otherwise: Problem) -> Result<Option<u64>, Problem> {
-    value.map(|value| whole_numbers::parse(value.get().trim_matches('"').trim()).ok_or(otherwise)).transpose()
+    value
+        .map(|value| whole_numbers::parse(value.get().trim_matches('"').trim()).ok_or(otherwise))
+        .transpose()
 }
 
-const INVALID_KEY: Problem = Problem::Invalid("`idempotencyKey` must be a string of 1 to 128 characters.");
-const INVALID_DELAY: Problem = Problem::Invalid("`delayMs` (or `delay_ms`) must be a non-negative integer.");
-const INVALID_DELIVERY: Problem =
-    Problem::Invalid("`delivery` is invalid. Copy this field unchanged from the message that you received.");
+const INVALID_KEY: Problem =
+    Problem::Invalid("`idempotencyKey` must be a string of 1 to 128 characters.");
+const INVALID_DELAY: Problem =
+    Problem::Invalid("`delayMs` (or `delay_ms`) must be a non-negative integer.");
+const INVALID_DELIVERY: Problem = Problem::Invalid(
+    "`delivery` is invalid. Copy this field unchanged from the message that you received.",
+);
 
 /// Validates an idempotency key.
 pub fn check_key(key: &str) -> Result<(), Problem> {
-    if (1..=KEY_CHARS_MAX).contains(&key.chars().count()) { Ok(()) } else { Err(INVALID_KEY) }
+    if (1..=KEY_CHARS_MAX).contains(&key.chars().count()) {
+        Ok(())
+    } else {
+        Err(INVALID_KEY)
+    }
 }
 
 fn wishes(envelope: &Envelope<'_>) -> Result<SubscribeOptions, Problem> {
-    let (since, last) = (number(envelope.since, INVALID_SINCE)?, number(envelope.last, INVALID_LAST)?);
-    let group = envelope.group.map(|group| text(Some(group)).filter(|group| is_group(group)));
-    let slots =
-        number(envelope.slots, INVALID_SLOTS)?.map(|slots| usize::try_from(slots).unwrap_or(usize::MAX));
+    let (since, last) = (
+        number(envelope.since, INVALID_SINCE)?,
+        number(envelope.last, INVALID_LAST)?,
+    );
+    let group = envelope
+        .group
+        .map(|group| text(Some(group)).filter(|group| is_group(group)));
+    let slots = number(envelope.slots, INVALID_SLOTS)?
+        .map(|slots| usize::try_from(slots).unwrap_or(usize::MAX));
     let names_group = || {
         text(envelope.channel).is_some_and(|name| {
             split_options(&name)
@@ -164,7 +178,9 @@ fn question(frame: &str) -> Result<Question, Problem> {
 }
 
 fn intervention(id: Option<&RawValue>) -> Result<InterventionId, Problem> {
-    text(id).and_then(|id| id.parse().ok()).ok_or(Problem::NoQuestion)
+    text(id)
+        .and_then(|id| id.parse().ok())
+        .ok_or(Problem::NoQuestion)
 }
 
 fn key(value: Option<&RawValue>) -> Result<Option<String>, Problem> {
@@ -175,11 +191,16 @@ fn key(value: Option<&RawValue>) -> Result<Option<String>, Problem> {
 
 #[must_use]
 pub fn read(frame: &str, depth_max: usize) -> Request<'_> {
-    let malformed = Request { id: None, asked: Err(Problem::MalformedMessage) };
+    let malformed = Request {
+        id: None,
+        asked: Err(Problem::MalformedMessage),
+    };
     if deeper_than(frame.as_bytes(), depth_max) {
         return malformed;
     }
-    let Ok(envelope) = serde_json::from_str::<Envelope<'_>>(frame) else { return malformed };
+    let Ok(envelope) = serde_json::from_str::<Envelope<'_>>(frame) else {
+        return malformed;
+    };
     let id = envelope.request_id.filter(|id| id.get() != "null");
     let is_id = |id: &RawValue| {
         text(Some(id)).is_some_and(|id| (1..=REQUEST_ID_CHARS_MAX).contains(&id.chars().count()))
@@ -187,7 +208,10 @@ pub fn read(frame: &str, depth_max: usize) -> Request<'_> {
     if id.is_some_and(|id| !is_id(id)) {
         return malformed;
     }
-    Request { id, asked: asked(frame, &envelope) }
+    Request {
+        id,
+        asked: asked(frame, &envelope),
+    }
 }
 
 fn asked<'a>(frame: &str, envelope: &Envelope<'a>) -> Result<ClientRequest<'a>, Problem> {
@@ -201,17 +225,25 @@ fn asked<'a>(frame: &str, envelope: &Envelope<'a>) -> Result<ClientRequest<'a>, 
         check_data(data.get()).map(|()| data)
     };
     let settle = |act| {
-        let delivery = envelope.delivery.and_then(|delivery| read_object(delivery.get()).ok());
-        delivery.map(|delivery| ClientRequest::Settle(delivery, act)).ok_or(INVALID_DELIVERY)
+        let delivery = envelope
+            .delivery
+            .and_then(|delivery| read_object(delivery.get()).ok());
+        delivery
+            .map(|delivery| ClientRequest::Settle(delivery, act))
+            .ok_or(INVALID_DELIVERY)
     };
     let kind = text(envelope.kind).ok_or(Problem::MalformedMessage)?;
     match kind.as_str() {
         "subscribe" => Ok(ClientRequest::Subscribe {
             channel: checked()?,
-            with_metadata: envelope.include_sender_metadata.is_some_and(|wanted| wanted.get() == "true"),
+            with_metadata: envelope
+                .include_sender_metadata
+                .is_some_and(|wanted| wanted.get() == "true"),
             wishes: wishes(envelope)?,
         }),
-        "unsubscribe" => Ok(ClientRequest::Unsubscribe { channel: channel()? }),
+        "unsubscribe" => Ok(ClientRequest::Unsubscribe {
+            channel: channel()?,
+        }),
         "publish" => Ok(ClientRequest::Publish {
             channel: checked()?,
             data: data()?,
@@ -227,14 +259,22 @@ fn asked<'a>(frame: &str, envelope: &Envelope<'a>) -> Result<ClientRequest<'a>, 
         "release" => {
             let delay_ms = number(envelope.delay_ms, INVALID_DELAY)?
                 .map(|ms| i64::try_from(ms).unwrap_or(i64::MAX).min(MESSAGE_KEPT_MS));
-            settle(Act::Release { delay_ms, message: None })
+            settle(Act::Release {
+                delay_ms,
+                message: None,
+            })
         }
         "ping" => Ok(ClientRequest::Ping),
-        "intervention" if envelope.id.is_some() => intervention(envelope.id).map(ClientRequest::Look),
+        "intervention" if envelope.id.is_some() => {
+            intervention(envelope.id).map(ClientRequest::Look)
+        }
         "intervention" => question(frame).map(|question| ClientRequest::Ask(Box::new(question))),
         "intervention_reply" => {
             let id = intervention(envelope.id)?;
-            envelope.answer.map(|answer| ClientRequest::Answer { id, answer }).ok_or(Problem::MissingData)
+            envelope
+                .answer
+                .map(|answer| ClientRequest::Answer { id, answer })
+                .ok_or(Problem::MissingData)
         }
         _ => Err(Problem::UnknownType),
     }
@@ -242,7 +282,11 @@ fn asked<'a>(frame: &str, envelope: &Envelope<'a>) -> Result<ClientRequest<'a>, 
 
 /// Checks the size of a message's data.
 pub fn check_data(json: &str) -> Result<(), Problem> {
-    if data_bytes(json) > DATA_BYTES_MAX { Err(Problem::DataTooLarge) } else { Ok(()) }
+    if data_bytes(json) > DATA_BYTES_MAX {
+        Err(Problem::DataTooLarge)
+    } else {
+        Ok(())
+    }
 }
 
 /// A JSON value's size for the data limit, counting `\u` escapes as the characters they encode.
@@ -256,8 +300,11 @@ pub fn data_bytes(json: &str) -> usize {
     let mut at = 0;
     while let Some(found) = memchr::memchr(b'\\', &text[at..]) {
         at += found;
-        let unit = text.get(at + 2..at + 6).filter(|_| text.get(at + 1) == Some(&b'u'));
-        let unit = unit.and_then(|digits| u16::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok());
+        let unit = text
+            .get(at + 2..at + 6)
+            .filter(|_| text.get(at + 1) == Some(&b'u'));
+        let unit =
+            unit.and_then(|digits| u16::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok());
         bytes -= match unit {
             // A surrogate is half of a four-byte character.
             Some(0xD800..=0xDFFF) => 4,
@@ -288,39 +335,91 @@ mod tests {
             (r#"{"type":7}"#, Some(Problem::MalformedMessage)),
             (r#"{"type":"presence"}"#, Some(Problem::UnknownType)),
             (r#"{"type":"ping"}"#, None),
-            (r#"{"type":"ping","requestId":""}"#, Some(Problem::MalformedMessage)),
+            (
+                r#"{"type":"ping","requestId":""}"#,
+                Some(Problem::MalformedMessage),
+            ),
             (r#"{"type":"ping","requestId":null}"#, None),
             (r#"{"type":"subscribe"}"#, Some(Problem::InvalidChannel)),
-            (r#"{"type":"subscribe","channel":""}"#, Some(Problem::InvalidChannel)),
-            (r#"{"type":"subscribe","channel":"_internal/x"}"#, Some(Problem::ChannelReserved)),
-            (r#"{"type":"subscribe","channel":"a","includeSenderMetadata":true}"#, None),
-            (r#"{"type":"subscribe","channel":"a","since":null,"last":10,"group":"b"}"#, None),
-            (r#"{"type":"subscribe","channel":"a","since":-1}"#, Some(Problem::InvalidRequest)),
-            (r#"{"type":"subscribe","channel":"a","since":1.5}"#, Some(Problem::InvalidRequest)),
+            (
+                r#"{"type":"subscribe","channel":""}"#,
+                Some(Problem::InvalidChannel),
+            ),
+            (
+                r#"{"type":"subscribe","channel":"_internal/x"}"#,
+                Some(Problem::ChannelReserved),
+            ),
+            (
+                r#"{"type":"subscribe","channel":"a","includeSenderMetadata":true}"#,
+                None,
+            ),
+            (
+                r#"{"type":"subscribe","channel":"a","since":null,"last":10,"group":"b"}"#,
+                None,
+            ),
+            (
+                r#"{"type":"subscribe","channel":"a","since":-1}"#,
+                Some(Problem::InvalidRequest),
+            ),
+            (
+                r#"{"type":"subscribe","channel":"a","since":1.5}"#,
+                Some(Problem::InvalidRequest),
+            ),
             (r#"{"type":"subscribe","channel":"a","since":"12"}"#, None),
-            (r#"{"type":"subscribe","channel":"a","group":""}"#, Some(Problem::InvalidRequest)),
-            (r#"{"type":"subscribe","channel":"a","group":7}"#, Some(Problem::InvalidRequest)),
-            (r#"{"type":"publish","channel":"a","data":1,"idempotencyKey":"k"}"#, None),
+            (
+                r#"{"type":"subscribe","channel":"a","group":""}"#,
+                Some(Problem::InvalidRequest),
+            ),
+            (
+                r#"{"type":"subscribe","channel":"a","group":7}"#,
+                Some(Problem::InvalidRequest),
+            ),
+            (
+                r#"{"type":"publish","channel":"a","data":1,"idempotencyKey":"k"}"#,
+                None,
+            ),
             (
                 r#"{"type":"publish","channel":"a","data":1,"idempotencyKey":""}"#,
                 Some(Problem::InvalidRequest),
             ),
-            (r#"{"type":"intervention","to":"a","question":"?","deadline_ms":1}"#, None),
-            (r#"{"type":"intervention","to":"a","question":"?"}"#, Some(Problem::InvalidRequest)),
-            (r#"{"type":"intervention","id":"x"}"#, Some(Problem::NoQuestion)),
-            (r#"{"type":"intervention_reply","answer":1}"#, Some(Problem::NoQuestion)),
+            (
+                r#"{"type":"intervention","to":"a","question":"?","deadline_ms":1}"#,
+                None,
+            ),
+            (
+                r#"{"type":"intervention","to":"a","question":"?"}"#,
+                Some(Problem::InvalidRequest),
+            ),
+            (
+                r#"{"type":"intervention","id":"x"}"#,
+                Some(Problem::NoQuestion),
+            ),
+            (
+                r#"{"type":"intervention_reply","answer":1}"#,
+                Some(Problem::NoQuestion),
+            ),
             (
                 r#"{"type":"intervention_reply","id":"01010101-0101-0101-0101-010101010101"}"#,
                 Some(Problem::MissingData),
             ),
-            (r#"{"type":"publish","channel":"a"}"#, Some(Problem::MissingData)),
+            (
+                r#"{"type":"publish","channel":"a"}"#,
+                Some(Problem::MissingData),
+            ),
             (r#"{"type":"publish","channel":"a","data":null}"#, None),
             (r#"{"type":"send","data":1}"#, Some(Problem::InvalidPeerId)),
-            (r#"{"type":"send","to":"\u0007","data":1}"#, Some(Problem::InvalidPeerId)),
+            (
+                r#"{"type":"send","to":"\u0007","data":1}"#,
+                Some(Problem::InvalidPeerId),
+            ),
             (r#"{"type":"send","to":"\u00e9","data":1}"#, None),
             (r#"{"type":"send","to":"a","data":1,"more":2}"#, None),
         ] {
-            assert_eq!(problem(frame).map(Problem::code), want.map(Problem::code), "{frame}");
+            assert_eq!(
+                problem(frame).map(Problem::code),
+                want.map(Problem::code),
+                "{frame}"
+            );
         }
         assert_eq!(
             problem(&format!("{}1{}", "[".repeat(99), "]".repeat(99))),
@@ -332,10 +431,17 @@ mod tests {
 
     #[test]
     fn data_is_measured_as_it_is_read() {
-        let publish = |data: &str| problem(&format!(r#"{{"type":"publish","channel":"a","data":"{data}"}}"#));
+        let publish = |data: &str| {
+            problem(&format!(
+                r#"{{"type":"publish","channel":"a","data":"{data}"}}"#
+            ))
+        };
         let fitting = DATA_BYTES_MAX - 2;
         assert_eq!(publish(&"a".repeat(fitting)), None);
-        assert_eq!(publish(&"a".repeat(fitting + 1)), Some(Problem::DataTooLarge));
+        assert_eq!(
+            publish(&"a".repeat(fitting + 1)),
+            Some(Problem::DataTooLarge)
+        );
         for (written, bytes) in [(r"\u00e9", 2), (r"\u20ac", 3), (r"\ud83d\ude00", 4)] {
             assert_eq!(publish(&written.repeat(fitting / bytes)), None, "{written}");
             assert_eq!(
@@ -344,6 +450,9 @@ mod tests {
                 "{written}"
             );
         }
-        assert_eq!(publish(&r"\\u00e9".repeat(fitting / 7 + 1)), Some(Problem::DataTooLarge));
+        assert_eq!(
+            publish(&r"\\u00e9".repeat(fitting / 7 + 1)),
+            Some(Problem::DataTooLarge)
+        );
     }
 }

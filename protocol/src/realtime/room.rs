@@ -62,7 +62,10 @@ impl News {
     /// Whether the diff mentions this peer.
     #[must_use]
     pub fn are_of(&self, peer: &str) -> bool {
-        self.joined.iter().chain(&self.left).any(|(known, _)| known == peer)
+        self.joined
+            .iter()
+            .chain(&self.left)
+            .any(|(known, _)| known == peer)
     }
 
     /// The `presence` frames for peer `to`, omitting its own entry.
@@ -82,10 +85,17 @@ impl News {
                 bytes = entry.as_bytes().len() + 1;
             }
             if let Some((joined, left)) = frames.last_mut() {
-                if has_joined { joined.push(entry) } else { left.push(entry) }
+                if has_joined {
+                    joined.push(entry)
+                } else {
+                    left.push(entry)
+                }
             }
         }
-        frames.iter().map(|(joined, left)| frame(channel, joined, left)).collect()
+        frames
+            .iter()
+            .map(|(joined, left)| frame(channel, joined, left))
+            .collect()
     }
 }
 
@@ -134,7 +144,8 @@ impl Room {
                 }
                 (Ok(at), None) => {
                     // Leave a tombstone until the loop ends; no real entry is `null`.
-                    news.left.push((peer, std::mem::replace(&mut self.peers[at].1, Json::null())));
+                    news.left
+                        .push((peer, std::mem::replace(&mut self.peers[at].1, Json::null())));
                     gone += 1;
                 }
             }
@@ -143,7 +154,8 @@ impl Room {
             self.peers.retain(|(_, entry)| *entry != Json::null());
         }
         if !come.is_empty() {
-            self.peers.reserve_exact(if self.peers.is_empty() { come.len() } else { 0 });
+            self.peers
+                .reserve_exact(if self.peers.is_empty() { come.len() } else { 0 });
             self.peers.extend(come);
             self.peers.sort_by(|(a, _), (b, _)| a.cmp(b));
         }
@@ -156,7 +168,10 @@ impl Room {
     /// The entry of a peer, if it is there.
     #[must_use]
     pub fn get(&self, peer: &str) -> Option<&Json> {
-        let place = self.peers.binary_search_by(|(known, _)| known.as_str().cmp(peer)).ok()?;
+        let place = self
+            .peers
+            .binary_search_by(|(known, _)| known.as_str().cmp(peer))
+            .ok()?;
         Some(&self.peers[place].1)
     }
 
@@ -172,9 +187,12 @@ impl Room {
 
     /// The `presence` frame for a joining peer, listing all others. Most of the returned slices are shared.
     pub fn snapshot(&mut self, channel: &str, own: &str) -> Vec<Bytes> {
-        let place = self.peers.binary_search_by(|(known, _)| known.as_str().cmp(own));
-        let Snapshot { entries, ends } =
-            &**self.snapshot.get_or_insert_with(|| Box::new(Snapshot::of(&self.peers)));
+        let place = self
+            .peers
+            .binary_search_by(|(known, _)| known.as_str().cmp(own));
+        let Snapshot { entries, ends } = &**self
+            .snapshot
+            .get_or_insert_with(|| Box::new(Snapshot::of(&self.peers)));
         let own = match place {
             Ok(at) if at < ends.len() => (if at == 0 { 0 } else { ends[at - 1] })..ends[at],
             _ => 0..0,
@@ -196,7 +214,10 @@ impl Room {
 
 impl Snapshot {
     fn of(peers: &[(SmolStr, Json)]) -> Self {
-        let bytes: usize = peers.iter().map(|(_, entry)| entry.as_bytes().len() + 1).sum();
+        let bytes: usize = peers
+            .iter()
+            .map(|(_, entry)| entry.as_bytes().len() + 1)
+            .sum();
         let is_whole = bytes <= ENTRIES_BYTES_MAX;
         let mut entries = Vec::with_capacity(bytes.min(IDS_BYTES_MAX));
         let mut ends = Vec::with_capacity(peers.len());
@@ -213,7 +234,10 @@ impl Snapshot {
             }
             ends.push(entries.len());
         }
-        Self { entries: entries.into(), ends }
+        Self {
+            entries: entries.into(),
+            ends,
+        }
     }
 }
 
@@ -234,14 +258,23 @@ mod tests {
     }
 
     fn ids(entries: &Value) -> BTreeSet<String> {
-        entries.as_array().unwrap().iter().map(|entry| entry["peerId"].as_str().unwrap().to_owned()).collect()
+        entries
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|entry| entry["peerId"].as_str().unwrap().to_owned())
+            .collect()
     }
 
     #[test]
     fn everybody_is_told_once_of_everybody_else() {
         let mut room = Room::default();
         let name = Json::of(&serde_json::json!({ "name": "B" }));
-        let news = room.change(vec![come("b", Some(&name)), come("a", None), come("c", None)]);
+        let news = room.change(vec![
+            come("b", Some(&name)),
+            come("a", None),
+            come("c", None),
+        ]);
         assert_eq!((news.joined.len(), news.left.len()), (3, 0));
         for own in ["a", "b", "c", "d"] {
             let frame = snapshot(&mut room, own);
@@ -250,16 +283,29 @@ mod tests {
             assert_eq!(frame["left"], serde_json::json!([]));
         }
         // Another connection of a peer that is there; one that was not there.
-        assert!(room.change(vec![come("a", None), ("x".into(), None)]).is_empty());
+        assert!(
+            room.change(vec![come("a", None), ("x".into(), None)])
+                .is_empty()
+        );
         let news = room.change(vec![("b".into(), None), come("d", None)]);
-        assert_eq!((news.are_of("d"), news.are_of("b"), news.are_of("a")), (true, true, false));
-        assert!(!String::from_utf8(news.frames("c", "d").concat()).unwrap().contains("\"d\""));
+        assert_eq!(
+            (news.are_of("d"), news.are_of("b"), news.are_of("a")),
+            (true, true, false)
+        );
+        assert!(
+            !String::from_utf8(news.frames("c", "d").concat())
+                .unwrap()
+                .contains("\"d\"")
+        );
         let frames = news.frames("c", "a");
         assert_eq!(
             String::from_utf8(frames.concat()).unwrap(),
             r#"{"type":"presence","channel":"c","joined":[{"peerId":"d"}],"left":[{"peerId":"b","metadata":{"name":"B"}}]}"#
         );
-        assert_eq!((room.len(), room.get("b"), room.get("d")), (3, None, Some(&entry("d", None))));
+        assert_eq!(
+            (room.len(), room.get("b"), room.get("d")),
+            (3, None, Some(&entry("d", None)))
+        );
         room.change(vec![("a".into(), None), ("c".into(), None)]);
         assert_eq!(snapshot(&mut room, "d")["joined"], serde_json::json!([]));
     }
@@ -268,7 +314,9 @@ mod tests {
     fn no_frame_is_too_large_for_a_client() {
         let mut room = Room::default();
         let metadata = Json::of(&"x".repeat(4_000));
-        let peers = (0..1_000).map(|n| come(&format!("peer-{n:04}"), Some(&metadata))).collect();
+        let peers = (0..1_000)
+            .map(|n| come(&format!("peer-{n:04}"), Some(&metadata)))
+            .collect();
         let news = room.change(peers);
         let frames = news.frames("c", "");
         assert!(frames.iter().all(|frame| frame.len() < 600_000));
@@ -278,7 +326,13 @@ mod tests {
             .sum();
         assert_eq!(told, 1_000);
         let frame = snapshot(&mut room, "peer-0500");
-        assert_eq!((ids(&frame["joined"]).len(), frame["joined"][0].get("metadata")), (999, None));
+        assert_eq!(
+            (
+                ids(&frame["joined"]).len(),
+                frame["joined"][0].get("metadata")
+            ),
+            (999, None)
+        );
         let many = (0..60_000).map(|n| come(&format!("p{n}"), None)).collect();
         room.change(many);
         assert!(room.snapshot("c", "p1").concat().len() < 1_048_576);

@@ -132,7 +132,9 @@ impl Kind {
             Self::Quota => {
                 "The owner's stored data is near or at its quota. Once the quota is reached, new work is rejected."
             }
-            Self::DiskFull => "The store's disk is almost full. Once it is full, all writes are rejected.",
+            Self::DiskFull => {
+                "The store's disk is almost full. Once it is full, all writes are rejected."
+            }
             Self::StoreFailing => {
                 "A store operation failed within the last minute. See the node's log for the cause."
             }
@@ -148,15 +150,23 @@ impl Kind {
 
 /// The severity of an agent's failure rate, if any. `told` is the severity last reported.
 #[must_use]
-pub fn failure_rate(window: &Figures, settings: &AlertSettings, told: Option<Severity>) -> Option<Severity> {
+pub fn failure_rate(
+    window: &Figures,
+    settings: &AlertSettings,
+    told: Option<Severity>,
+) -> Option<Severity> {
     let ended = window.tasks_completed.saturating_add(window.tasks_failed);
     let reaches = |percent: u64| {
-        window.tasks_failed > 0 && window.tasks_failed.saturating_mul(100) >= ended.saturating_mul(percent)
+        window.tasks_failed > 0
+            && window.tasks_failed.saturating_mul(100) >= ended.saturating_mul(percent)
     };
     // Hysteresis: an active alert lasts until the rate is a fifth below the threshold or the window has no failures.
     let goes_on = |percent: u64| reaches(percent.saturating_mul(4) / 5);
     let enough = ended >= settings.failure_tasks_min.max(1);
-    let (error, warning) = (settings.failure_error_percent, settings.failure_warning_percent);
+    let (error, warning) = (
+        settings.failure_error_percent,
+        settings.failure_warning_percent,
+    );
     if enough && reaches(error) || told == Some(Severity::Error) && goes_on(error) {
         Some(Severity::Error)
     } else if enough && reaches(warning) || told.is_some() && goes_on(warning) {
@@ -169,9 +179,17 @@ pub fn failure_rate(window: &Figures, settings: &AlertSettings, told: Option<Sev
 /// Whether an agent with `open` tasks has stalled. `completed` counts its completions within
 /// [`AlertSettings::stalled_minutes`].
 #[must_use]
-pub fn stalled(open: u64, completed: u64, settings: &AlertSettings, told: bool) -> Option<Severity> {
-    let least =
-        if told { settings.stalled_open_min.saturating_mul(4) / 5 } else { settings.stalled_open_min };
+pub fn stalled(
+    open: u64,
+    completed: u64,
+    settings: &AlertSettings,
+    told: bool,
+) -> Option<Severity> {
+    let least = if told {
+        settings.stalled_open_min.saturating_mul(4) / 5
+    } else {
+        settings.stalled_open_min
+    };
     (completed == 0 && open >= least.max(1)).then_some(Severity::Warning)
 }
 
@@ -195,7 +213,11 @@ pub fn quota(stored_bytes: u64, quota_bytes: u64, is_active: bool) -> Option<Sev
 /// The severity of so little room on the embedded store's volume.
 #[must_use]
 pub fn disk(free_bytes: u64, is_active: bool) -> Option<Severity> {
-    let low = if is_active { FREE_BYTES_LOW / 4 * 5 } else { FREE_BYTES_LOW };
+    let low = if is_active {
+        FREE_BYTES_LOW / 4 * 5
+    } else {
+        FREE_BYTES_LOW
+    };
     if free_bytes < FREE_BYTES_MIN {
         Some(Severity::Critical)
     } else {
@@ -210,7 +232,9 @@ pub struct Lasting<K> {
 
 impl<K> Default for Lasting<K> {
     fn default() -> Self {
-        Self { since_ms: HashMap::new() }
+        Self {
+            since_ms: HashMap::new(),
+        }
     }
 }
 
@@ -252,12 +276,20 @@ pub enum Subject {
 impl Subject {
     #[must_use]
     pub const fn agent(&self) -> Option<AgentId> {
-        if let Self::Agent(agent) = self { Some(*agent) } else { None }
+        if let Self::Agent(agent) = self {
+            Some(*agent)
+        } else {
+            None
+        }
     }
 
     #[must_use]
     pub const fn queue(&self) -> Option<&Queue> {
-        if let Self::Queue(queue) = self { Some(queue) } else { None }
+        if let Self::Queue(queue) = self {
+            Some(queue)
+        } else {
+            None
+        }
     }
 
     /// The user whose quota or queue it is.
@@ -281,7 +313,10 @@ pub struct ActiveAlerts {
 impl ActiveAlerts {
     #[must_use]
     pub fn all(&self) -> Vec<(Condition, Severity)> {
-        self.told.iter().map(|(condition, severity)| (condition.clone(), *severity)).collect()
+        self.told
+            .iter()
+            .map(|(condition, severity)| (condition.clone(), *severity))
+            .collect()
     }
 
     /// The reported severity of an active condition.
@@ -293,13 +328,20 @@ impl ActiveAlerts {
     /// Those with an active alert of this kind.
     #[must_use]
     pub fn subjects(&self, kind: Kind) -> Vec<Subject> {
-        self.told.keys().filter(|(_, told)| *told == kind).map(|(subject, _)| subject.clone()).collect()
+        self.told
+            .keys()
+            .filter(|(_, told)| *told == kind)
+            .map(|(subject, _)| subject.clone())
+            .collect()
     }
 
     /// Agents with an active alert of this kind.
     #[must_use]
     pub fn agents(&self, kind: Kind) -> Vec<AgentId> {
-        self.subjects(kind).iter().filter_map(Subject::agent).collect()
+        self.subjects(kind)
+            .iter()
+            .filter_map(Subject::agent)
+            .collect()
     }
 
     /// Records the current severity and returns the change to report. A lower severity is not reported. The node's
@@ -316,10 +358,16 @@ impl ActiveAlerts {
                 self.told.remove(&condition);
                 Some(Change::Cleared)
             }
-            (None, Some(_)) if self.told.len() >= conditions_max && condition.0 != Subject::Node => None,
+            (None, Some(_))
+                if self.told.len() >= conditions_max && condition.0 != Subject::Node =>
+            {
+                None
+            }
             (before, Some(severity)) => {
                 self.told.insert(condition, severity);
-                before.is_none_or(|before| severity > before).then_some(Change::Raised(severity))
+                before
+                    .is_none_or(|before| severity > before)
+                    .then_some(Change::Raised(severity))
             }
         }
     }
@@ -331,10 +379,21 @@ impl ActiveAlerts {
 }
 
 /// The next page of up to `most` agents. Advances `after`, and resets it at the end.
-pub fn next_part(agents: &BTreeSet<AgentId>, after: &mut Option<AgentId>, most: usize) -> Vec<AgentId> {
+pub fn next_part(
+    agents: &BTreeSet<AgentId>,
+    after: &mut Option<AgentId>,
+    most: usize,
+) -> Vec<AgentId> {
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-    let part: Vec<AgentId> = agents.range((from, Bound::Unbounded)).take(most.max(1)).copied().collect();
-    *after = part.last().copied().filter(|last| agents.last() > Some(last));
+    let part: Vec<AgentId> = agents
+        .range((from, Bound::Unbounded))
+        .take(most.max(1))
+        .copied()
+        .collect();
+    *after = part
+        .last()
+        .copied()
+        .filter(|last| agents.last() > Some(last));
     part
 }
 
@@ -361,7 +420,11 @@ mod tests {
     }
 
     fn figures(completed: u64, failed: u64) -> Figures {
-        Figures { tasks_completed: completed, tasks_failed: failed, ..Figures::default() }
+        Figures {
+            tasks_completed: completed,
+            tasks_failed: failed,
+            ..Figures::default()
+        }
     }
 
     #[test]
@@ -388,12 +451,29 @@ mod tests {
     #[test]
     fn what_was_told_is_over_only_when_it_is_better_by_a_margin() {
         let settings = AlertSettings::default();
-        let now = |completed, failed, told| failure_rate(&figures(completed, failed), &settings, told);
-        assert_eq!(now(6, 5, Some(Severity::Error)), Some(Severity::Error), "45 % of 50 %");
-        assert_eq!(now(7, 3, Some(Severity::Error)), Some(Severity::Warning), "30 %");
-        assert_eq!(now(10, 3, Some(Severity::Warning)), Some(Severity::Warning), "23 % of 25 %");
+        let now =
+            |completed, failed, told| failure_rate(&figures(completed, failed), &settings, told);
+        assert_eq!(
+            now(6, 5, Some(Severity::Error)),
+            Some(Severity::Error),
+            "45 % of 50 %"
+        );
+        assert_eq!(
+            now(7, 3, Some(Severity::Error)),
+            Some(Severity::Warning),
+            "30 %"
+        );
+        assert_eq!(
+            now(10, 3, Some(Severity::Warning)),
+            Some(Severity::Warning),
+            "23 % of 25 %"
+        );
         assert_eq!(now(17, 3, Some(Severity::Warning)), None, "15 %");
-        assert_eq!(now(0, 0, Some(Severity::Error)), None, "nothing ended for 15 minutes");
+        assert_eq!(
+            now(0, 0, Some(Severity::Error)),
+            None,
+            "nothing ended for 15 minutes"
+        );
         assert_eq!(stalled(8, 0, &settings, true), Some(Severity::Warning));
         assert_eq!(stalled(8, 0, &settings, false), None);
         assert_eq!(stalled(10, 0, &settings, false), Some(Severity::Warning));
@@ -402,19 +482,42 @@ mod tests {
 
     #[test]
     fn a_condition_is_told_once_until_it_is_worse_or_over() {
-        let condition = (Subject::Agent(AgentId::from_bytes([1; 16])), Kind::FailureRate);
+        let condition = (
+            Subject::Agent(AgentId::from_bytes([1; 16])),
+            Kind::FailureRate,
+        );
         let mut book = ActiveAlerts::default();
         let mut note = |now| book.note(condition.clone(), now, 1);
         assert_eq!(note(None), None);
-        assert_eq!(note(Some(Severity::Warning)), Some(Change::Raised(Severity::Warning)));
+        assert_eq!(
+            note(Some(Severity::Warning)),
+            Some(Change::Raised(Severity::Warning))
+        );
         assert_eq!(note(Some(Severity::Warning)), None);
-        assert_eq!(note(Some(Severity::Error)), Some(Change::Raised(Severity::Error)));
+        assert_eq!(
+            note(Some(Severity::Error)),
+            Some(Change::Raised(Severity::Error))
+        );
         assert_eq!(note(Some(Severity::Warning)), None, "milder is not news");
         assert_eq!(note(None), Some(Change::Cleared));
         assert_eq!(note(None), None);
-        assert_eq!(note(Some(Severity::Error)), Some(Change::Raised(Severity::Error)));
-        assert_eq!(book.note((Subject::Owner(None), Kind::Quota), Some(Severity::Error), 1), None, "no room");
-        assert!(book.note((Subject::Node, Kind::DiskFull), Some(Severity::Critical), 1).is_some());
+        assert_eq!(
+            note(Some(Severity::Error)),
+            Some(Change::Raised(Severity::Error))
+        );
+        assert_eq!(
+            book.note(
+                (Subject::Owner(None), Kind::Quota),
+                Some(Severity::Error),
+                1
+            ),
+            None,
+            "no room"
+        );
+        assert!(
+            book.note((Subject::Node, Kind::DiskFull), Some(Severity::Critical), 1)
+                .is_some()
+        );
         assert_eq!(book.agents(Kind::FailureRate).len(), 1);
         book.forget(&[Kind::FailureRate]);
         assert_eq!(book.told(&condition), None);
@@ -427,7 +530,10 @@ mod tests {
             [899, 900, 999, 1_000].map(|bytes| quota(bytes, 1_000, false)),
             [None, warning, warning, error]
         );
-        assert_eq!([799, 800].map(|bytes| quota(bytes, 1_000, true)), [None, warning]);
+        assert_eq!(
+            [799, 800].map(|bytes| quota(bytes, 1_000, true)),
+            [None, warning]
+        );
         assert_eq!(
             [256, 255, 0].map(|mib| disk(mib << 20, false)),
             [None, warning, Some(Severity::Critical)]

@@ -119,9 +119,18 @@ impl Event<'_> {
     #[must_use]
     pub fn counts(&self) -> (AgentId, SmolStr, Figures, bool) {
         let none = Figures::default();
-        let created = Figures { tasks_created: 1, ..none };
-        let of =
-            |task: &Task, figures, global| (task.provider, task.capability.as_str().into(), figures, global);
+        let created = Figures {
+            tasks_created: 1,
+            ..none
+        };
+        let of = |task: &Task, figures, global| {
+            (
+                task.provider,
+                task.capability.as_str().into(),
+                figures,
+                global,
+            )
+        };
         let about = |agent, figures| (agent, SmolStr::default(), figures, true);
         match *self {
             Event::TaskCreated(task) => of(task, created, true),
@@ -130,12 +139,42 @@ impl Event<'_> {
             Event::Chunks(task, chunks) => of(task, Figures { chunks, ..none }, true),
             Event::FirstChunk(task, at) => {
                 let first_chunk_ms = u64::try_from(at.ms_since(task.created_at)).unwrap_or(0);
-                of(task, Figures { first_chunks: 1, first_chunk_ms, ..none }, true)
+                of(
+                    task,
+                    Figures {
+                        first_chunks: 1,
+                        first_chunk_ms,
+                        ..none
+                    },
+                    true,
+                )
             }
-            Event::MessageSent(agent) => about(agent, Figures { messages_sent: 1, ..none }),
-            Event::MessageReceived(agent) => about(agent, Figures { messages_received: 1, ..none }),
-            Event::MessageDead(agent) => about(agent, Figures { messages_dead: 1, ..none }),
-            Event::Earned { agent, capability, amount } => {
+            Event::MessageSent(agent) => about(
+                agent,
+                Figures {
+                    messages_sent: 1,
+                    ..none
+                },
+            ),
+            Event::MessageReceived(agent) => about(
+                agent,
+                Figures {
+                    messages_received: 1,
+                    ..none
+                },
+            ),
+            Event::MessageDead(agent) => about(
+                agent,
+                Figures {
+                    messages_dead: 1,
+                    ..none
+                },
+            ),
+            Event::Earned {
+                agent,
+                capability,
+                amount,
+            } => {
                 let revenue = u64::try_from(amount.micros()).unwrap_or(0);
                 (agent, capability.into(), Figures { revenue, ..none }, true)
             }
@@ -148,17 +187,37 @@ fn ended(task: &Task) -> Figures {
     match task.status {
         TaskStatus::Completed => {
             let lasted = task.ended_at.map_or(0, |end| end.ms_since(task.created_at));
-            Figures { tasks_completed: 1, duration_ms: u64::try_from(lasted).unwrap_or(0), ..none }
+            Figures {
+                tasks_completed: 1,
+                duration_ms: u64::try_from(lasted).unwrap_or(0),
+                ..none
+            }
         }
-        TaskStatus::Failed => Figures { tasks_failed: 1, ..none },
-        TaskStatus::Cancelled => Figures { tasks_cancelled: 1, ..none },
+        TaskStatus::Failed => Figures {
+            tasks_failed: 1,
+            ..none
+        },
+        TaskStatus::Cancelled => Figures {
+            tasks_cancelled: 1,
+            ..none
+        },
         TaskStatus::Pending | TaskStatus::InProgress => none,
     }
 }
 
 /// The time resolution of analytics.
 #[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema,
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    utoipa::ToSchema,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Interval {
@@ -303,7 +362,11 @@ impl Metric {
     /// The accepted metric names.
     #[must_use]
     pub fn names() -> Vec<&'static str> {
-        COUNTERS.iter().map(|(name, _)| *name).chain([SUCCESS_RATE, AVG_DURATION, REVENUE]).collect()
+        COUNTERS
+            .iter()
+            .map(|(name, _)| *name)
+            .chain([SUCCESS_RATE, AVG_DURATION, REVENUE])
+            .collect()
     }
 
     /// Parses a metric name.
@@ -311,10 +374,14 @@ impl Metric {
     /// # Errors
     /// `unknown_metric` with the valid names.
     pub fn parse(name: &str) -> Result<Self, Refusal> {
-        let counter = COUNTERS.iter().find(|(shown, _)| *shown == name).and_then(|(shown, column)| {
-            let place = Figures::NAMES.iter().position(|known| known == column)?;
-            Some(Self::Counter(place, shown))
-        });
+        let counter =
+            COUNTERS
+                .iter()
+                .find(|(shown, _)| *shown == name)
+                .and_then(|(shown, column)| {
+                    let place = Figures::NAMES.iter().position(|known| known == column)?;
+                    Some(Self::Counter(place, shown))
+                });
         match (name, counter) {
             (_, Some(counter)) => Ok(counter),
             (SUCCESS_RATE, _) => Ok(Self::SuccessRate),

@@ -34,9 +34,15 @@ impl QueueLoad {
     /// connected workers by normalized capability. A worker with a free slot does not count: it may not take these tasks.
     #[must_use]
     pub fn has_no_worker(&self, pools: &BTreeMap<String, PoolRow>) -> bool {
-        let is_busy = pools.get(&normalized(&self.queue.capability)).is_some_and(|pool| {
-            pool.free_slots == 0 && self.queue.version.is_none_or(|version| pool.versions.contains(&version))
-        });
+        let is_busy = pools
+            .get(&normalized(&self.queue.capability))
+            .is_some_and(|pool| {
+                pool.free_slots == 0
+                    && self
+                        .queue
+                        .version
+                        .is_none_or(|version| pool.versions.contains(&version))
+            });
         self.load.waiting > 0 && self.load.running == 0 && !is_busy
     }
 }
@@ -77,12 +83,41 @@ mod tests {
             ("nothing waits", 0, 0, None, BTreeMap::new(), false),
             ("a worker holds a lease", 5, 1, None, BTreeMap::new(), false),
             ("busy with another queue", 1, 0, None, pool(0, &[]), false),
-            ("another owner's worker is idle", 1, 0, None, pool(1, &[]), true),
-            ("busy with another version", 1, 0, Some(1), pool(0, &[2]), true),
-            ("busy with this version", 1, 0, Some(2), pool(0, &[2]), false),
+            (
+                "another owner's worker is idle",
+                1,
+                0,
+                None,
+                pool(1, &[]),
+                true,
+            ),
+            (
+                "busy with another version",
+                1,
+                0,
+                Some(1),
+                pool(0, &[2]),
+                true,
+            ),
+            (
+                "busy with this version",
+                1,
+                0,
+                Some(2),
+                pool(0, &[2]),
+                false,
+            ),
         ] {
-            let queue = Queue { owner: None, capability: "chat".into(), version };
-            let load = QueueLoad { queue, load: Load { waiting, running }, stuck: 0 };
+            let queue = Queue {
+                owner: None,
+                capability: "chat".into(),
+                version,
+            };
+            let load = QueueLoad {
+                queue,
+                load: Load { waiting, running },
+                stuck: 0,
+            };
             assert_eq!(load.has_no_worker(&pools), expected, "{case}");
         }
     }
@@ -97,7 +132,10 @@ mod tests {
             ("übersetzen", load(1, 1)),
         ];
         let loads = Vec::from(loads.map(|(capability, load)| (capability.to_owned(), load)));
-        let expected = [("idle".to_owned(), load(0, 0)), ("übersetzen".to_owned(), load(3, 2))];
+        let expected = [
+            ("idle".to_owned(), load(0, 0)),
+            ("übersetzen".to_owned(), load(3, 2)),
+        ];
         assert_eq!(by_capability(loads.clone(), 2), BTreeMap::from(expected));
         assert!(by_capability(loads, 0).is_empty());
     }

@@ -81,52 +81,71 @@ impl AllowanceState {
     pub fn room(&self, claims: u32, now: Timestamp) -> u32 {
         match self.bound {
             Some(Bound::Running(max)) => max.saturating_sub(claims),
-            Some(Bound::Starts(cap)) => {
-                ((cap.max - self.window.total(cap.period, now)) / ONE).clamp(0, u32::MAX.into()) as u32
-            }
+            Some(Bound::Starts(cap)) => ((cap.max - self.window.total(cap.period, now)) / ONE)
+                .clamp(0, u32::MAX.into()) as u32,
             // Until a task has asked, one may go on to the step at which it does.
-            Some(Bound::Use(cap)) if self.is_spent(now) => (cap.asks && self.asked(now).is_none()).into(),
+            Some(Bound::Use(cap)) if self.is_spent(now) => {
+                (cap.asks && self.asked(now).is_none()).into()
+            }
             Some(Bound::Use(_)) | None => u32::MAX,
         }
     }
 
     const fn cap(&self) -> Option<Cap> {
-        if let Some(Bound::Starts(cap) | Bound::Use(cap)) = self.bound { Some(cap) } else { None }
+        if let Some(Bound::Starts(cap) | Bound::Use(cap)) = self.bound {
+            Some(cap)
+        } else {
+            None
+        }
     }
 
     /// The total from which no step begins, with what was granted.
     #[must_use]
     pub fn limit(&self, cap: Cap, now: Timestamp) -> i64 {
-        cap.spent_at.saturating_add(if cap.asks { self.granted.total(cap.period, now) } else { 0 })
+        cap.spent_at.saturating_add(if cap.asks {
+            self.granted.total(cap.period, now)
+        } else {
+            0
+        })
     }
 
     #[must_use]
     pub fn is_spent(&self, now: Timestamp) -> bool {
-        self.cap().is_some_and(|cap| self.window.total(cap.period, now) >= self.limit(cap, now))
+        self.cap()
+            .is_some_and(|cap| self.window.total(cap.period, now) >= self.limit(cap, now))
     }
 
     #[must_use]
     pub fn asked(&self, now: Timestamp) -> Option<Asked> {
         let cap = self.cap().filter(|cap| cap.asks)?;
-        self.asked.filter(|asked| asked.until > now && asked.limit == self.limit(cap, now))
+        self.asked
+            .filter(|asked| asked.until > now && asked.limit == self.limit(cap, now))
     }
 
     /// The question of a spent budget that asks. It is this task's, unless another has asked it.
     pub fn ask(&mut self, task: TaskId, now: Timestamp) -> Option<Asked> {
         let limit = self.limit(self.cap().filter(|cap| cap.asks)?, now);
-        let first = Asked { task, at: now, limit, until: self.opens_at(now)? };
+        let first = Asked {
+            task,
+            at: now,
+            limit,
+            until: self.opens_at(now)?,
+        };
         self.asked = self.asked(now).or(Some(first));
         self.asked
     }
 
     #[must_use]
     pub fn awaits(&self, question: &str, now: Timestamp) -> bool {
-        self.asked(now).is_some_and(|asked| asked.question().id == question)
+        self.asked(now)
+            .is_some_and(|asked| asked.question().id == question)
     }
 
     /// Takes the end of its question. Without a yes, the next task asks again.
     pub fn close_question(&mut self, question: &str, is_yes: bool, now: Timestamp) {
-        let Some(cap) = self.cap().filter(|_| self.awaits(question, now)) else { return };
+        let Some(cap) = self.cap().filter(|_| self.awaits(question, now)) else {
+            return;
+        };
         self.asked = None;
         if is_yes {
             self.granted.add(cap.max, now, cap.period, now);
@@ -135,30 +154,45 @@ impl AllowanceState {
 
     /// When time alone gives it room.
     pub(super) fn opens_at(&self, now: Timestamp) -> Option<Timestamp> {
-        self.cap().and_then(|cap| self.window.opens_at(self.limit(cap, now), cap.period, now))
+        self.cap()
+            .and_then(|cap| self.window.opens_at(self.limit(cap, now), cap.period, now))
     }
 
     /// The earliest time at which a request for an amount can have its turn; `None` if that is now.
     #[must_use]
-    pub fn opens_for(&self, ticket: Ticket, amount: i64, cap: Cap, now: Timestamp) -> Option<Timestamp> {
+    pub fn opens_for(
+        &self,
+        ticket: Ticket,
+        amount: i64,
+        cap: Cap,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
         if cap.spent_at == 0 || cap.max == 0 && amount > 0 {
             return Some(now.plus_ms(cap.period.length_ms()));
         }
         if amount == 0 {
             return self.opens_at(now);
         }
-        let needed = self.line.ahead_of(&self.ticket_owners, ticket, now).saturating_add(amount);
+        let needed = self
+            .line
+            .ahead_of(&self.ticket_owners, ticket, now)
+            .saturating_add(amount);
         let whole_periods = (needed - 1) / cap.max;
         let rest = needed - whole_periods * cap.max;
         let rest_fits_at = self.window.opens_at(cap.max - rest + 1, cap.period, now);
         let after_ms = whole_periods.min(1_000) * cap.period.length_ms();
-        rest_fits_at.or((whole_periods > 0).then_some(now)).map(|at| at.plus_ms(after_ms))
+        rest_fits_at
+            .or((whole_periods > 0).then_some(now))
+            .map(|at| at.plus_ms(after_ms))
     }
 
     /// When its row is no longer needed.
     #[must_use]
     pub fn ends_at(&self, now: Timestamp) -> Option<Timestamp> {
         self.cap()?;
-        self.window.kept_until(now).max(self.granted.kept_until(now)).max(self.line.ends_at(now))
+        self.window
+            .kept_until(now)
+            .max(self.granted.kept_until(now))
+            .max(self.line.ends_at(now))
     }
 }

@@ -37,13 +37,24 @@ impl Line {
     /// Where a request is in line, or would be if it joined now.
     fn place_of(&self, owners: &TicketOwners, ticket: Ticket) -> usize {
         let line = &self.0;
-        if let Some(place) = line.iter().position(|(number, ..)| *number == ticket.number) {
+        if let Some(place) = line
+            .iter()
+            .position(|(number, ..)| *number == ticket.number)
+        {
             return place;
         }
-        let Some(own) = ticket.party.as_ref().map(short) else { return line.len() };
-        let party_by_ticket: HashMap<u32, u32> =
-            owners.0.iter().map(|(number, _, party)| (*number, *party)).collect();
-        let parties = || line.iter().map(|(number, ..)| party_by_ticket.get(number).copied().unwrap_or(0));
+        let Some(own) = ticket.party.as_ref().map(short) else {
+            return line.len();
+        };
+        let party_by_ticket: HashMap<u32, u32> = owners
+            .0
+            .iter()
+            .map(|(number, _, party)| (*number, *party))
+            .collect();
+        let parties = || {
+            line.iter()
+                .map(|(number, ..)| party_by_ticket.get(number).copied().unwrap_or(0))
+        };
         // The party's nth request goes before the first request that is another party's (n + 1)th.
         let own_count = parties().filter(|party| *party == own).count();
         let mut counts: HashMap<u32, usize> = HashMap::new();
@@ -57,8 +68,9 @@ impl Line {
 
     /// The amounts that go before a request.
     pub(super) fn ahead_of(&self, owners: &TicketOwners, ticket: Ticket, now: Timestamp) -> i64 {
-        let waiting =
-            self.0[..self.place_of(owners, ticket)].iter().filter(|(.., until_ms)| *until_ms > now.unix_ms());
+        let waiting = self.0[..self.place_of(owners, ticket)]
+            .iter()
+            .filter(|(.., until_ms)| *until_ms > now.unix_ms());
         waiting.fold(0, |total, (_, amount, _)| total.saturating_add(*amount))
     }
 
@@ -72,7 +84,11 @@ impl Line {
         now: Timestamp,
     ) {
         let entry = (ticket.number, amount, due.unix_ms() + TICKET_GRACE_MS);
-        if let Some(own) = self.0.iter_mut().find(|(number, ..)| *number == ticket.number) {
+        if let Some(own) = self
+            .0
+            .iter_mut()
+            .find(|(number, ..)| *number == ticket.number)
+        {
             *own = entry;
             return;
         }
@@ -96,21 +112,34 @@ impl Line {
 
     /// Frees the places of a task that has ended, so that others need not wait for amounts that nobody will use.
     pub fn release_tickets(&mut self, owners: &mut TicketOwners, task: TaskId, now: Timestamp) {
-        let own = owners.0.iter().filter(|(_, other, _)| *other == short(task.as_bytes()));
+        let own = owners
+            .0
+            .iter()
+            .filter(|(_, other, _)| *other == short(task.as_bytes()));
         let own: Vec<u32> = own.map(|(number, ..)| *number).collect();
         if !own.is_empty() {
             self.keep_tickets(owners, |number| !own.contains(&number), now);
         }
     }
 
-    fn keep_tickets(&mut self, owners: &mut TicketOwners, is_kept: impl Fn(u32) -> bool, now: Timestamp) {
-        self.0.retain(|(number, _, until_ms)| is_kept(*number) && *until_ms > now.unix_ms());
+    fn keep_tickets(
+        &mut self,
+        owners: &mut TicketOwners,
+        is_kept: impl Fn(u32) -> bool,
+        now: Timestamp,
+    ) {
+        self.0
+            .retain(|(number, _, until_ms)| is_kept(*number) && *until_ms > now.unix_ms());
         let waiting: HashSet<u32> = self.0.iter().map(|(number, ..)| *number).collect();
         owners.0.retain(|(number, ..)| waiting.contains(number));
     }
 
     pub(super) fn ends_at(&self, now: Timestamp) -> Option<Timestamp> {
-        self.0.iter().map(|(.., until_ms)| Timestamp::from_unix_ms(*until_ms)).max().filter(|at| *at > now)
+        self.0
+            .iter()
+            .map(|(.., until_ms)| Timestamp::from_unix_ms(*until_ms))
+            .max()
+            .filter(|at| *at > now)
     }
 }
 
@@ -142,7 +171,10 @@ mod tests {
 
     #[test]
     fn parties_take_turns_and_other_requests_keep_their_order() {
-        assert_eq!(numbers(&line_of(&[1, 1, 1, 1, 2, 2, 3].map(Some)).0), [1, 5, 7, 2, 6, 3, 4]);
+        assert_eq!(
+            numbers(&line_of(&[1, 1, 1, 1, 2, 2, 3].map(Some)).0),
+            [1, 5, 7, 2, 6, 3, 4]
+        );
         assert_eq!(numbers(&line_of(&[None; 3]).0), [1, 2, 3]);
     }
 

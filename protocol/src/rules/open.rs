@@ -30,7 +30,12 @@ impl<'a> OpenLimit<'a> {
         let owner = counting_owner(task).filter(|_| rule.limits_open() && matches(rule, task))?;
         let value = rule.per.as_ref().and_then(|per| task.tag(per));
         let allowance = AllowanceIds::of(owner, name, rule, OPEN).for_value(value.as_deref());
-        Some(Self { allowance, owner, max: rule.open_for(value.as_deref()), rule: name })
+        Some(Self {
+            allowance,
+            owner,
+            max: rule.open_for(value.as_deref()),
+            rule: name,
+        })
     }
 }
 
@@ -44,7 +49,9 @@ pub fn counting_owner(task: &Task) -> Option<UserId> {
 /// All counters that include a task while it is open.
 pub fn limits_of<'a>(rules: &'a Rulebook, task: &'a Task) -> impl Iterator<Item = OpenLimit<'a>> {
     let set = counting_owner(task).and_then(|owner| rules.sets.get(&owner));
-    set.into_iter().flat_map(|set| set.iter()).filter_map(|(name, rule)| OpenLimit::of(name, rule, task))
+    set.into_iter()
+        .flat_map(|set| set.iter())
+        .filter_map(|(name, rule)| OpenLimit::of(name, rule, task))
 }
 
 /// The number of open tasks for each counter that a transaction has locked.
@@ -59,7 +66,10 @@ pub struct OpenCounts {
 impl OpenCounts {
     #[must_use]
     pub fn new(stored: HashMap<AllowanceId, i64>) -> Self {
-        Self { stored, ..Self::default() }
+        Self {
+            stored,
+            ..Self::default()
+        }
     }
 
     /// Whether no new task of the transaction has a limit.
@@ -95,8 +105,16 @@ impl OpenCounts {
 
     /// Rejects a new task that exceeds a limit. It may take the places of the open tasks in `replaced`, which it cancels.
     pub fn check(&self, rules: &Rulebook, task: &Task, replaced: &[&Task]) -> Result<(), Refusal> {
-        for OpenLimit { allowance, max, rule, .. } in limits_of(rules, task) {
-            let Some(max) = max.filter(|_| !task.status.is_final()) else { continue };
+        for OpenLimit {
+            allowance,
+            max,
+            rule,
+            ..
+        } in limits_of(rules, task)
+        {
+            let Some(max) = max.filter(|_| !task.status.is_final()) else {
+                continue;
+            };
             let stored = self.stored.get(&allowance).ok_or(ErrorCode::Internal)?;
             let freed = replaced.iter().flat_map(|old| limits_of(rules, old));
             let freed: i64 = freed.map(|old| i64::from(old.allowance == allowance)).sum();

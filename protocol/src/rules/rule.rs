@@ -105,19 +105,28 @@ pub fn check_name(name: &str) -> Result<(), Refusal> {
     if is_plain && name.chars().count() <= NAME_CHARS_MAX {
         return Ok(());
     }
-    Err(invalid("name", format!("must have 1 to {NAME_CHARS_MAX} printable characters")))
+    Err(invalid(
+        "name",
+        format!("must have 1 to {NAME_CHARS_MAX} printable characters"),
+    ))
 }
 
 impl Rule {
     /// Holds all tasks that it matches.
     #[must_use]
     pub fn pause(wanted: Option<Tags>) -> Self {
-        Self { wanted, running: Some(0), ..Self::default() }
+        Self {
+            wanted,
+            running: Some(0),
+            ..Self::default()
+        }
     }
 
     /// Checks a rule, and returns it in the form that is stored.
     pub fn checked(mut self) -> Result<Self, Refusal> {
-        self.wanted.iter().try_for_each(|wanted| wanted.check_wanted("match"))?;
+        self.wanted
+            .iter()
+            .try_for_each(|wanted| wanted.check_wanted("match"))?;
         match &self.per {
             Some(per) => tags::check_name(per, "per")?,
             None if self.is_fair() => {
@@ -144,7 +153,9 @@ impl Rule {
         }
         let per = self.per.as_deref().unwrap_or_default();
         if let Some(exceptions) = &mut self.exceptions {
-            exceptions.keys().try_for_each(|value| tags::check_value(value, "exceptions"))?;
+            exceptions
+                .keys()
+                .try_for_each(|value| tags::check_value(value, "exceptions"))?;
             let pairs = exceptions
                 .iter()
                 .map(|(value, limits)| (tags::comparable(per, value).into(), limits.clone()));
@@ -158,13 +169,17 @@ impl Rule {
         if stored.is_some_and(|stored| stored.time_zone == self.time_zone) {
             return Ok(());
         }
-        self.time_zone.iter().try_for_each(|name| time_zone::parse(name).map(drop))
+        self.time_zone
+            .iter()
+            .try_for_each(|name| time_zone::parse(name).map(drop))
     }
 
     /// Says where a stored rule may not do what was meant.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let Err(problem) = self.check_zone(None) else { return Vec::new() };
+        let Err(problem) = self.check_zone(None) else {
+            return Vec::new();
+        };
         vec![format!(
             "The existing rule keeps its time zone, which does not follow daylight saving time. {}",
             problem.sentence()
@@ -191,20 +206,29 @@ impl Rule {
     }
 
     fn all_amounts(&self) -> impl Iterator<Item = &Amounts> {
-        self.amounts.iter().chain(self.all_exceptions().flat_map(|limits| &limits.amounts))
+        self.amounts
+            .iter()
+            .chain(self.all_exceptions().flat_map(|limits| &limits.amounts))
     }
 
     /// Those that it limits for any value.
     #[must_use]
     pub fn meters(&self) -> BTreeSet<&str> {
-        self.all_amounts().flat_map(Amounts::iter).map(|(meter, _)| meter).collect()
+        self.all_amounts()
+            .flat_map(Amounts::iter)
+            .map(|(meter, _)| meter)
+            .collect()
     }
 
     fn check_use(&self) -> Result<(), Refusal> {
-        self.all_amounts().try_for_each(|amounts| amounts.check_limits("use"))?;
+        self.all_amounts()
+            .try_for_each(|amounts| amounts.check_limits("use"))?;
         let meters = self.meters();
         if self.time_zone.is_some() && self.every.is_none() {
-            return Err(invalid("time_zone", "is allowed only when `every` is \"day\" or \"month\""));
+            return Err(invalid(
+                "time_zone",
+                "is allowed only when `every` is \"day\" or \"month\"",
+            ));
         }
         if matches!(self.then, Some(Then::Fail | Then::Ask)) && meters.contains(TASKS) {
             return Err(invalid(
@@ -221,7 +245,8 @@ impl Rule {
         }
         match (meters.len(), self.every_ms, self.every) {
             (0, None, None)
-                if self.then.is_none() && (self.limits_running() || self.limits_open() || self.is_fair()) =>
+                if self.then.is_none()
+                    && (self.limits_running() || self.limits_open() || self.is_fair()) =>
             {
                 Ok(())
             }
@@ -246,31 +271,52 @@ impl Rule {
                 "every_ms",
                 "is missing. A usage limit needs a period, so set `every_ms` or `every`",
             )),
-            (_, Some(_), Some(_)) => {
-                Err(invalid("every_ms", "cannot be used together with the `every` field"))
-            }
-            _ => Err(invalid("every_ms", "must be between 100 milliseconds and 31 days")),
+            (_, Some(_), Some(_)) => Err(invalid(
+                "every_ms",
+                "cannot be used together with the `every` field",
+            )),
+            _ => Err(invalid(
+                "every_ms",
+                "must be between 100 milliseconds and 31 days",
+            )),
         }
     }
 
     fn zone(&self) -> Option<TimeZone> {
-        self.time_zone.as_ref().map_or(Some(TimeZone::UTC), |name| TimeZone::get(name.trim()).ok())
+        self.time_zone
+            .as_ref()
+            .map_or(Some(TimeZone::UTC), |name| TimeZone::get(name.trim()).ok())
     }
 
     /// For how long the amounts of this moment count.
     #[must_use]
     pub fn period(&self, now: Timestamp) -> Option<Period> {
-        let Some(every) = self.every else { return self.every_ms.map(Period::Sliding) };
+        let Some(every) = self.every else {
+            return self.every_ms.map(Period::Sliding);
+        };
         // A name may vanish from a later list of zones.
         let zone = self.zone().unwrap_or(TimeZone::UTC);
-        let today = jiff::Timestamp::from_millisecond(now.unix_ms()).ok()?.to_zoned(zone.clone()).date();
+        let today = jiff::Timestamp::from_millisecond(now.unix_ms())
+            .ok()?
+            .to_zoned(zone.clone())
+            .date();
         let (first, last) = if every == Every::Day {
             (today, today)
         } else {
             (today.first_of_month(), today.last_of_month())
         };
-        let begin_ms = |day: Date| Some(day.to_zoned(zone.clone()).ok()?.timestamp().as_millisecond());
-        Some(Period::Calendar(begin_ms(first)?, begin_ms(last.tomorrow().ok()?)?))
+        let begin_ms = |day: Date| {
+            Some(
+                day.to_zoned(zone.clone())
+                    .ok()?
+                    .timestamp()
+                    .as_millisecond(),
+            )
+        };
+        Some(Period::Calendar(
+            begin_ms(first)?,
+            begin_ms(last.tomorrow().ok()?)?,
+        ))
     }
 
     fn exception_for(&self, value: Option<&str>) -> Option<&Exception> {
@@ -280,20 +326,30 @@ impl Rule {
     /// The limit for a value of its `per` tag.
     #[must_use]
     pub fn running_for(&self, value: Option<&str>) -> Option<u32> {
-        self.exception_for(value).and_then(|own| own.running).or(self.running)
+        self.exception_for(value)
+            .and_then(|own| own.running)
+            .or(self.running)
     }
 
     /// The limit on open tasks for a value of its `per` tag.
     #[must_use]
     pub fn open_for(&self, value: Option<&str>) -> Option<u32> {
-        self.exception_for(value).and_then(|own| own.open).or(self.open)
+        self.exception_for(value)
+            .and_then(|own| own.open)
+            .or(self.open)
     }
 
     /// The millionths of each meter that a value of its `per` tag may use.
     #[must_use]
     pub fn amounts_for(&self, value: Option<&str>) -> BTreeMap<&str, i64> {
-        let own = self.exception_for(value).and_then(|own| own.amounts.as_ref());
-        self.amounts.iter().chain(own).flat_map(Amounts::iter).collect()
+        let own = self
+            .exception_for(value)
+            .and_then(|own| own.amounts.as_ref());
+        self.amounts
+            .iter()
+            .chain(own)
+            .flat_map(Amounts::iter)
+            .collect()
     }
 }
 
@@ -342,17 +398,30 @@ mod tests {
             (r#"{"running":-1}"#, "running"),
             (r#"{"running":3,"then":"fail"}"#, "then"),
             (r#"{"use":{"tasks":5}}"#, "every_ms"),
-            (r#"{"use":{"cost":5},"every_ms":1000,"every":"day"}"#, "every_ms"),
-            (r#"{"use":{"cost":5},"every":"day","time_zone":"Berlin"}"#, "time_zone"),
+            (
+                r#"{"use":{"cost":5},"every_ms":1000,"every":"day"}"#,
+                "every_ms",
+            ),
+            (
+                r#"{"use":{"cost":5},"every":"day","time_zone":"Berlin"}"#,
+                "time_zone",
+            ),
             (r#"{"use":{"tasks":5},"every":"day","then":"fail"}"#, "then"),
-            (r#"{"use":{"cost":5},"every_ms":1000,"then":"ask"}"#, "month"),
+            (
+                r#"{"use":{"cost":5},"every_ms":1000,"then":"ask"}"#,
+                "month",
+            ),
             (r#"{"running":1,"every_ms":1000}"#, "use"),
             (r#"{"fair":true}"#, "per"),
             (r#"{"running":1,"exceptions":{"a":{"running":2}}}"#, "per"),
             (r#"{"running":1,"match":{"org":["a"]}}"#, "match"),
         ] {
             let refusal = checked(text).unwrap_err();
-            assert!(refusal.sentence().contains(word), "{text}: {}", refusal.sentence());
+            assert!(
+                refusal.sentence().contains(word),
+                "{text}: {}",
+                refusal.sentence()
+            );
         }
     }
 
@@ -360,7 +429,10 @@ mod tests {
     fn an_exception_replaces_only_the_limits_that_it_has() {
         let text = r#"{"per":"capability","running":3,"use":{"tasks":9},"every_ms":1000,"exceptions":{"Mail":{"running":5}}}"#;
         let rule = checked(text).unwrap();
-        assert_eq!([Some("mail"), None].map(|value| rule.running_for(value)), [Some(5), Some(3)]);
+        assert_eq!(
+            [Some("mail"), None].map(|value| rule.running_for(value)),
+            [Some(5), Some(3)]
+        );
         assert_eq!(rule.amounts_for(Some("mail")), rule.amounts_for(None));
     }
 
@@ -368,11 +440,31 @@ mod tests {
     fn a_day_or_month_follows_its_zone_through_a_change_of_the_clocks() {
         let at = |text| Timestamp::parse(text).unwrap();
         for (every, zone, now, from, to) in [
-            ("day", "europe/berlin", "2026-03-29T12:00Z", "2026-03-28T23:00Z", "2026-03-29T22:00Z"),
-            ("day", "America/Santiago", "2026-09-06T12:00Z", "2026-09-06T04:00Z", "2026-09-07T03:00Z"),
-            ("month", "America/New_York", "2026-04-01T03:00Z", "2026-03-01T05:00Z", "2026-04-01T04:00Z"),
+            (
+                "day",
+                "europe/berlin",
+                "2026-03-29T12:00Z",
+                "2026-03-28T23:00Z",
+                "2026-03-29T22:00Z",
+            ),
+            (
+                "day",
+                "America/Santiago",
+                "2026-09-06T12:00Z",
+                "2026-09-06T04:00Z",
+                "2026-09-07T03:00Z",
+            ),
+            (
+                "month",
+                "America/New_York",
+                "2026-04-01T03:00Z",
+                "2026-03-01T05:00Z",
+                "2026-04-01T04:00Z",
+            ),
         ] {
-            let rule = checked(&format!(r#"{{"use":{{"cost":1}},"every":"{every}","time_zone":"{zone}"}}"#));
+            let rule = checked(&format!(
+                r#"{{"use":{{"cost":1}},"every":"{every}","time_zone":"{zone}"}}"#
+            ));
             let period = Period::Calendar(at(from).unix_ms(), at(to).unix_ms());
             assert_eq!(rule.unwrap().period(at(now)), Some(period), "{zone}");
         }

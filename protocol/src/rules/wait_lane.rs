@@ -58,7 +58,10 @@ pub fn move_back<'a>(lanes: impl Iterator<Item = &'a mut WaitLane>, mut fronts: 
 pub fn share_out(lanes: &[WaitLane], jobs: usize) -> Vec<(WaitLane, usize)> {
     let mut groups: Vec<Vec<usize>> = Vec::new();
     for (place, lane) in lanes.iter().enumerate() {
-        match groups.iter_mut().find(|group| lanes[group[0]].group() == lane.group()) {
+        match groups
+            .iter_mut()
+            .find(|group| lanes[group[0]].group() == lane.group())
+        {
             Some(group) => group.push(place),
             None => groups.push(vec![place]),
         }
@@ -67,5 +70,10 @@ pub fn share_out(lanes: &[WaitLane], jobs: usize) -> Vec<(WaitLane, usize)> {
     for (nth, group) in groups.iter().cycle().take(jobs).enumerate() {
         shares[group[nth / groups.len() % group.len()]] += 1;
     }
-    lanes.iter().copied().zip(shares).filter(|(_, share)| *share > 0).collect()
+    lanes
+        .iter()
+        .copied()
+        .zip(shares)
+        .filter(|(_, share)| *share > 0)
+        .collect()
 }

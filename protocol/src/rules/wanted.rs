@@ -32,7 +32,13 @@ impl WantedAllowance {
     #[must_use]
     pub fn new(id: AllowanceId, owner: UserId, bound: Option<Bound>, purpose: Purpose) -> Self {
         let needs_lock = purpose == Purpose::Change || !matches!(bound, Some(Bound::Use(_)));
-        Self { id, owner, bound, needs_lock, is_optional: purpose == Purpose::Choose }
+        Self {
+            id,
+            owner,
+            bound,
+            needs_lock,
+            is_optional: purpose == Purpose::Choose,
+        }
     }
 }
 

@@ -59,7 +59,11 @@ impl Period {
     /// How much longer an acquired amount counts, since its provider sees the request a little later.
     #[must_use]
     pub fn margin_ms(self) -> i64 {
-        if let Self::Sliding(ms) = self { (ms / 20).min(1_000) } else { 0 }
+        if let Self::Sliding(ms) = self {
+            (ms / 20).min(1_000)
+        } else {
+            0
+        }
     }
 }
 
@@ -69,18 +73,25 @@ pub struct Window(Vec<(i64, i64)>);
 
 impl Window {
     fn within(&self, period: Period, now: Timestamp) -> &[(i64, i64)] {
-        &self.0[self.0.partition_point(|(at_ms, _)| period.end_ms(*at_ms) <= now.unix_ms())..]
+        &self.0[self
+            .0
+            .partition_point(|(at_ms, _)| period.end_ms(*at_ms) <= now.unix_ms())..]
     }
 
     #[must_use]
     pub fn total(&self, period: Period, now: Timestamp) -> i64 {
-        self.within(period, now).iter().fold(0, |total, (_, amount)| total.saturating_add(*amount))
+        self.within(period, now)
+            .iter()
+            .fold(0, |total, (_, amount)| total.saturating_add(*amount))
     }
 
     pub fn add(&mut self, amount: i64, at: Timestamp, period: Period, now: Timestamp) {
         self.0.retain(|(at_ms, _)| at_ms + KEPT_MS > now.unix_ms());
         // The last entry may be from a node whose clock is ahead.
-        let at_ms = self.0.last().map_or(at.unix_ms(), |(last_ms, _)| at.unix_ms().max(*last_ms));
+        let at_ms = self
+            .0
+            .last()
+            .map_or(at.unix_ms(), |(last_ms, _)| at.unix_ms().max(*last_ms));
         self.0.push((at_ms, amount));
         self.0.dedup_by(|later, earlier| {
             let is_same_slot = period.slot(later.0, now) == period.slot(earlier.0, now);
@@ -103,7 +114,10 @@ impl Window {
 
     /// When no period can count any of its amounts; `None` if that has come.
     pub(super) fn kept_until(&self, now: Timestamp) -> Option<Timestamp> {
-        self.0.last().map(|(at_ms, _)| Timestamp::from_unix_ms(at_ms + KEPT_MS)).filter(|until| *until > now)
+        self.0
+            .last()
+            .map(|(at_ms, _)| Timestamp::from_unix_ms(at_ms + KEPT_MS))
+            .filter(|until| *until > now)
     }
 }
 
@@ -123,14 +137,20 @@ mod tests {
         let minutes = (100 * DAY_MS..131 * DAY_MS).step_by(10 * 60_000);
         let now = Timestamp::from_unix_ms(131 * DAY_MS - 1);
         let today = |ms: i64| Period::Calendar(ms / DAY_MS * DAY_MS, (ms / DAY_MS + 1) * DAY_MS);
-        let periods: [&dyn Fn(i64) -> Period; 3] = [&|_| MONTH, &today, &|_| Period::Sliding(60_000)];
+        let periods: [&dyn Fn(i64) -> Period; 3] =
+            [&|_| MONTH, &today, &|_| Period::Sliding(60_000)];
         for period in periods {
             let mut window = Window::default();
             for ms in minutes.clone() {
-                window.add(1, Timestamp::from_unix_ms(ms), period(ms), Timestamp::from_unix_ms(ms));
+                window.add(
+                    1,
+                    Timestamp::from_unix_ms(ms),
+                    period(ms),
+                    Timestamp::from_unix_ms(ms),
+                );
             }
-            let totals =
-                [MONTH, LAST_DAY, Period::Sliding(HOUR_MS / 2)].map(|period| window.total(period, now));
+            let totals = [MONTH, LAST_DAY, Period::Sliding(HOUR_MS / 2)]
+                .map(|period| window.total(period, now));
             assert_eq!(totals, [31 * 144, 144, 3]);
             assert!(window.0.len() < 80, "{}", window.0.len());
         }

@@ -49,13 +49,24 @@ fn with_short_names(field: &str) -> String {
     let shorten = |piece: &str| {
         let word = piece.trim_end_matches(|letter: char| !letter.is_ascii_alphabetic());
         let is_name = word.len() > 3 && NAMES.split_whitespace().any(|name| name.starts_with(word));
-        if is_name { format!("{}{}", &word[..3], &piece[word.len()..]) } else { piece.to_owned() }
+        if is_name {
+            format!("{}{}", &word[..3], &piece[word.len()..])
+        } else {
+            piece.to_owned()
+        }
     };
-    field.split_inclusive(|letter: char| !letter.is_ascii_alphabetic()).map(shorten).collect()
+    field
+        .split_inclusive(|letter: char| !letter.is_ascii_alphabetic())
+        .map(shorten)
+        .collect()
 }
 
 fn parse(fields: &str) -> Option<croner::Cron> {
-    CronParser::builder().sloppy_ranges(true).build().parse(fields).ok()
+    CronParser::builder()
+        .sloppy_ranges(true)
+        .build()
+        .parse(fields)
+        .ok()
 }
 
 pub(super) struct Cron {
@@ -69,9 +80,15 @@ impl Cron {
         if expression.len() > CHARS_MAX {
             return Err(invalid(format!("must have at most {CHARS_MAX} characters")));
         }
-        let typed = expression.trim().to_lowercase().replace(['–', '—'], "-").replace(", ", ",");
+        let typed = expression
+            .trim()
+            .to_lowercase()
+            .replace(['–', '—'], "-")
+            .replace(", ", ",");
         if typed.contains("tz=") {
-            return Err(invalid("must not include a time zone. Set `time_zone` instead"));
+            return Err(invalid(
+                "must not include a time zone. Set `time_zone` instead",
+            ));
         }
         let nickname = NICKNAMES.iter().find(|(name, _)| *name == typed);
         if nickname.is_none() && typed.starts_with('@') {
@@ -108,7 +125,9 @@ impl Cron {
     /// Rejects a step such as `*/90`, which starts over with each hour and so does not mean every 90 minutes.
     pub(super) fn check_steps(&self) -> Result<(), Refusal> {
         for (field, size) in self.fields.iter().zip(FIELD_SIZES) {
-            let mut steps = field.split(',').filter_map(|item| item.split_once('/')?.1.parse::<u32>().ok());
+            let mut steps = field
+                .split(',')
+                .filter_map(|item| item.split_once('/')?.1.parse::<u32>().ok());
             if let Some(step) = steps.find(|step| *step > size) {
                 return Err(invalid(format!(
                     "the step /{step} is ambiguous: it is too large for a field with {size} values. To run \
@@ -123,12 +142,18 @@ impl Cron {
     /// of the week for that. Returns the expression in that form, which older nodes read too, if it needs the `+`.
     pub(super) fn with_both_day_fields(&self) -> Option<String> {
         let days = [self.fields[DAYS].as_str(), self.fields[WEEKDAYS].as_str()];
-        let is_settled = days.iter().any(|field| matches!(*field, "*" | "?") || field.starts_with('+'));
+        let is_settled = days
+            .iter()
+            .any(|field| matches!(*field, "*" | "?") || field.starts_with('+'));
         if is_settled || !days.iter().any(|field| field.starts_with('*')) {
             return None;
         }
         let first = usize::from(self.fields[0] == "0");
-        Some(format!("{} +{}", self.fields[first..WEEKDAYS].join(" "), self.fields[WEEKDAYS]))
+        Some(format!(
+            "{} +{}",
+            self.fields[first..WEEKDAYS].join(" "),
+            self.fields[WEEKDAYS]
+        ))
     }
 
     /// The first time after `after`; `None` if no day matches.
@@ -136,8 +161,12 @@ impl Cron {
         let instant = |second: i64| jiff::Timestamp::from_second(second).ok();
         let mut from = after.unix_ms() / 1_000;
         let year = Offset::UTC.to_datetime(instant(from)?).year();
-        let cron =
-            parse(&format!("{} {}-{}", self.fields.join(" "), (year - 1).max(1970), year + YEARS_SEARCHED))?;
+        let cron = parse(&format!(
+            "{} {}-{}",
+            self.fields.join(" "),
+            (year - 1).max(1970),
+            year + YEARS_SEARCHED
+        ))?;
         let has_every_hour = matches!(self.fields[HOURS].as_str(), "*" | "*/1" | "0/1" | "0-23");
         let mut offset = self.zone.to_offset(instant(from)?);
         let mut changes = self.zone.following(instant(from)?).peekable();
@@ -145,7 +174,8 @@ impl Cron {
             let clock = chrono::DateTime::from_timestamp(from + i64::from(offset.seconds()), 0)?;
             let on_clock = cron.find_next_occurrence(&clock, false).ok()?.timestamp();
             let found = on_clock - i64::from(offset.seconds());
-            if let Some(change) = changes.next_if(|change| change.timestamp().as_second() <= found) {
+            if let Some(change) = changes.next_if(|change| change.timestamp().as_second() <= found)
+            {
                 let changed_at = change.timestamp().as_second();
                 offset = change.offset();
                 if !has_every_hour && on_clock < changed_at + i64::from(offset.seconds()) {
@@ -163,7 +193,10 @@ impl Cron {
     /// Whether the clock has shown this moment's time before.
     fn is_repetition(&self, moment: jiff::Timestamp) -> bool {
         let shown = self.zone.to_datetime(moment);
-        self.zone.to_ambiguous_timestamp(shown).earlier().is_ok_and(|first| first != moment)
+        self.zone
+            .to_ambiguous_timestamp(shown)
+            .earlier()
+            .is_ok_and(|first| first != moment)
     }
 }
 

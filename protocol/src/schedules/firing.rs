@@ -33,11 +33,22 @@ impl Start {
     /// `task` is what the schedule's request builds. In a conversation its input becomes the instruction.
     /// `open_task` is the last run's task, if that has not ended.
     #[must_use]
-    pub fn new(schedule: &Schedule, due_at: Timestamp, mut task: Task, open_task: Option<TaskId>) -> Self {
-        let interrupted = open_task.filter(|_| schedule.definition.if_busy == request::IfBusy::Interrupt);
-        let conversation = schedule.conversation().zip(schedule.definition.conversation.as_ref());
+    pub fn new(
+        schedule: &Schedule,
+        due_at: Timestamp,
+        mut task: Task,
+        open_task: Option<TaskId>,
+    ) -> Self {
+        let interrupted =
+            open_task.filter(|_| schedule.definition.if_busy == request::IfBusy::Interrupt);
+        let conversation = schedule
+            .conversation()
+            .zip(schedule.definition.conversation.as_ref());
         if let Some(record) = &mut task.queue {
-            record.schedule = Some(Box::new(ScheduledBy { name: schedule.name.clone(), due_at }));
+            record.schedule = Some(Box::new(ScheduledBy {
+                name: schedule.name.clone(),
+                due_at,
+            }));
             record.is_instruction = conversation.is_some();
         }
         let Some((id, name)) = conversation else {
@@ -53,7 +64,11 @@ impl Start {
         // A repeating schedule whose last run still waits must not fill the conversation.
         turn.cannot_be_resent =
             open_task.is_none() || interrupted.is_some() || !schedule.definition.timing.repeats();
-        Self { due_at, work: NewWork::Turn(Box::new(turn)), interrupted }
+        Self {
+            due_at,
+            work: NewWork::Turn(Box::new(turn)),
+            interrupted,
+        }
     }
 
     #[must_use]

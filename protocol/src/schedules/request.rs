@@ -90,7 +90,10 @@ fn within(field: &'static str, ms: i64, range: RangeInclusive<i64>) -> Result<i6
     if range.contains(&ms) {
         return Ok(ms);
     }
-    Err(invalid(field, format!("must be from {} to {}", range.start(), range.end())))
+    Err(invalid(
+        field,
+        format!("must be from {} to {}", range.start(), range.end()),
+    ))
 }
 
 impl ScheduleRequest {
@@ -112,7 +115,11 @@ impl ScheduleRequest {
         })?;
         check_document(&task, "task", limit!(limits, schedule_task_bytes_max))?;
         let definition = Definition {
-            if_busy: self.if_busy.unwrap_or(if timing.repeats() { IfBusy::Skip } else { IfBusy::Queue }),
+            if_busy: self.if_busy.unwrap_or(if timing.repeats() {
+                IfBusy::Skip
+            } else {
+                IfBusy::Queue
+            }),
             late_ms: within("late_ms", self.late_ms.unwrap_or(DAY_MS), 1_000..=KEPT_MS)?,
             spread_ms: within("spread_ms", self.spread_ms.unwrap_or(0), 0..=DAY_MS)?,
             conversation: self.conversation.flatten(),
@@ -121,13 +128,19 @@ impl ScheduleRequest {
             task,
             inherited_tags,
         };
-        let task = definition.task().and_then(|task| task.check(limits).map(|()| task));
+        let task = definition
+            .task()
+            .and_then(|task| task.check(limits).map(|()| task));
         Ok((definition, task.map_err(|refusal| refusal.below("task"))?))
     }
 
     /// Rejects or corrects a timing that earlier releases misread. Call it before [`Self::read`]. If that timing is the
     /// `stored` one, it keeps its meaning, because programs declare their schedules at every start. Returns warnings.
-    pub fn reconcile(&mut self, stored: Option<&Timing>, now: Timestamp) -> Result<Vec<String>, Refusal> {
+    pub fn reconcile(
+        &mut self,
+        stored: Option<&Timing>,
+        now: Timestamp,
+    ) -> Result<Vec<String>, Refusal> {
         let is_stored = stored == Some(&self.timing(now)?);
         let zone = self.zone()?;
         let has_zone = !matches!(zone.iana_name(), Some("UTC" | "Etc/UTC"));
@@ -170,14 +183,20 @@ impl ScheduleRequest {
     }
 
     fn latest_at(&self, now: Timestamp) -> Result<Option<Timestamp>, Refusal> {
-        let Some(ms) = self.latest_ms else { return Ok(None) };
+        let Some(ms) = self.latest_ms else {
+            return Ok(None);
+        };
         if self.after_ms.is_none_or(|after_ms| ms < after_ms) {
             return Err(invalid(
                 "latest_ms",
                 "must be used together with `after_ms`, and must not be less than `after_ms`",
             ));
         }
-        Ok(Some(now.plus_ms(within("latest_ms", ms, 0..=TEN_YEARS_MS)?)))
+        Ok(Some(now.plus_ms(within(
+            "latest_ms",
+            ms,
+            0..=TEN_YEARS_MS,
+        )?)))
     }
 
     fn timing(&self, now: Timestamp) -> Result<Timing, Refusal> {
@@ -187,23 +206,32 @@ impl ScheduleRequest {
                 let time_zone = zone.iana_name().unwrap_or("UTC").to_owned();
                 let first = Cron::read(expression, zone)?.next_after(now);
                 first.ok_or_else(|| invalid("cron", "the expression never matches, because the specified day does not exist in the specified months"))?;
-                Ok(Timing::Cron { expression: expression.trim().to_owned(), time_zone })
+                Ok(Timing::Cron {
+                    expression: expression.trim().to_owned(),
+                    time_zone,
+                })
             }
-            (None, Some(ms), None, None) => within("every_ms", ms, 1_000..=TEN_YEARS_MS).map(Timing::EveryMs),
+            (None, Some(ms), None, None) => {
+                within("every_ms", ms, 1_000..=TEN_YEARS_MS).map(Timing::EveryMs)
+            }
             (None, None, Some(time), None) => {
                 let on_clock = || {
                     let time: jiff::civil::DateTime =
                         self.time_zone.as_ref().and(time.trim().parse().ok())?;
-                    Some(Timestamp::from_unix_ms(zone.to_timestamp(time).ok()?.as_millisecond()))
+                    Some(Timestamp::from_unix_ms(
+                        zone.to_timestamp(time).ok()?.as_millisecond(),
+                    ))
                 };
                 let message = "must be a time such as 2027-01-31T08:00:00Z, or 2027-01-31T08:00 if you also set \
                      `time_zone`";
                 let time = Timestamp::parse(time.trim()).ok().or_else(on_clock);
                 time.map(Timing::At).ok_or_else(|| invalid("at", message))
             }
-            (None, None, None, Some(ms)) => {
-                Ok(Timing::At(now.plus_ms(within("after_ms", ms, 0..=TEN_YEARS_MS)?)))
-            }
+            (None, None, None, Some(ms)) => Ok(Timing::At(now.plus_ms(within(
+                "after_ms",
+                ms,
+                0..=TEN_YEARS_MS,
+            )?))),
             _ => Err(Refusal::invalid(
                 "a schedule must set exactly one of `cron`, `every_ms`, `at` and `after_ms`",
             )),
@@ -236,7 +264,11 @@ impl Definition {
         }
         let task: TaskRequest = unknown_fields::read(self.task.as_str())?;
         if task.key.is_some() || task.parent_task_id.is_some() {
-            let field = if task.key.is_some() { "key" } else { "parent_task_id" };
+            let field = if task.key.is_some() {
+                "key"
+            } else {
+                "parent_task_id"
+            };
             return Err(invalid(
                 field,
                 "cannot be used in a schedule, because each run creates an independent task",
@@ -262,7 +294,10 @@ impl Definition {
                  string of the request's URL",
             ));
         }
-        let is_empty = task.input.as_ref().is_none_or(|input| ["null", "\"\""].contains(&input.as_str()));
+        let is_empty = task
+            .input
+            .as_ref()
+            .is_none_or(|input| ["null", "\"\""].contains(&input.as_str()));
         if self.conversation.is_some() && is_empty {
             return Err(invalid(
                 "input",
@@ -270,8 +305,14 @@ impl Definition {
                  to the instruction that the agent should follow",
             ));
         }
-        let tags = task.tags.unwrap_or_default().inheriting(&self.inherited_tags)?;
-        Ok(TaskRequest { tags: Some(tags), ..task })
+        let tags = task
+            .tags
+            .unwrap_or_default()
+            .inheriting(&self.inherited_tags)?;
+        Ok(TaskRequest {
+            tags: Some(tags),
+            ..task
+        })
     }
 }
 

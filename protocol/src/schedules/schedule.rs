@@ -42,7 +42,12 @@ pub struct Run {
 impl Run {
     #[must_use]
     pub fn without_task(due_at: Timestamp, outcome: Outcome, reason: impl Into<String>) -> Self {
-        Self { due_at, outcome, task_id: None, reason: Some(reason.into()) }
+        Self {
+            due_at,
+            outcome,
+            task_id: None,
+            reason: Some(reason.into()),
+        }
     }
 
     #[must_use]
@@ -78,7 +83,11 @@ pub struct Schedule {
 /// An id follows from owner and name.
 pub fn schedule_id(owner: &ConversationOwner, name: &str) -> Result<ScheduleId, Refusal> {
     check_name(name)?;
-    Ok(ScheduleId::from_bytes(id_of(&[b"schedule", &owner.id(), name.as_bytes()])))
+    Ok(ScheduleId::from_bytes(id_of(&[
+        b"schedule",
+        &owner.id(),
+        name.as_bytes(),
+    ])))
 }
 
 impl Schedule {
@@ -89,7 +98,9 @@ impl Schedule {
         now: Timestamp,
     ) -> Result<Self, Refusal> {
         if let Some(conversation) = &definition.conversation {
-            owner.conversation(conversation).map_err(|refusal| refusal.named("conversation"))?;
+            owner
+                .conversation(conversation)
+                .map_err(|refusal| refusal.named("conversation"))?;
         }
         let mut schedule = Self {
             id: schedule_id(&owner, &name)?,
@@ -104,7 +115,10 @@ impl Schedule {
             definition,
         };
         // The answer to the request shows that a time is long past.
-        if schedule.next_due_at().is_some_and(|due_at| schedule.is_too_late(due_at, now)) {
+        if schedule
+            .next_due_at()
+            .is_some_and(|due_at| schedule.is_too_late(due_at, now))
+        {
             schedule.advance(now);
         }
         Ok(schedule)
@@ -112,12 +126,20 @@ impl Schedule {
 
     #[must_use]
     pub fn conversation(&self) -> Option<ConversationId> {
-        self.owner.conversation(self.definition.conversation.as_ref()?).ok()
+        self.owner
+            .conversation(self.definition.conversation.as_ref()?)
+            .ok()
     }
 
     fn delay_ms(&self) -> i64 {
-        let hash = self.id.as_bytes().first_chunk().copied().map_or(0, i64::from_be_bytes);
-        hash.checked_rem_euclid(self.definition.spread_ms).unwrap_or(0)
+        let hash = self
+            .id
+            .as_bytes()
+            .first_chunk()
+            .copied()
+            .map_or(0, i64::from_be_bytes);
+        hash.checked_rem_euclid(self.definition.spread_ms)
+            .unwrap_or(0)
     }
 
     fn next_due_at(&self) -> Option<Timestamp> {
@@ -145,20 +167,25 @@ impl Schedule {
     /// None while it is paused.
     pub fn next_times(&self) -> impl Iterator<Item = Timestamp> {
         let first = self.next.filter(|_| !self.is_paused);
-        let times = std::iter::successors(first, |last| self.definition.timing.next_after(*last, *last));
+        let times = std::iter::successors(first, |last| {
+            self.definition.timing.next_after(*last, *last)
+        });
         times.map(|time| time.plus_ms(self.delay_ms()))
     }
 
     /// The latest time of a debounced run that has not started yet. A paused schedule has none.
     #[must_use]
     pub fn latest_at(&self) -> Option<Timestamp> {
-        self.definition.latest_at.filter(|_| self.next.is_some() && !self.is_paused)
+        self.definition
+            .latest_at
+            .filter(|_| self.next.is_some() && !self.is_paused)
     }
 
     /// Whether a debounced run has reached its latest time without starting.
     #[must_use]
     pub fn is_overdue(&self, now: Timestamp) -> bool {
-        self.latest_at().is_some_and(|latest| latest.plus_ms(self.delay_ms()) <= now)
+        self.latest_at()
+            .is_some_and(|latest| latest.plus_ms(self.delay_ms()) <= now)
     }
 
     /// Takes over a new declaration, and returns whether anything has changed. The same timing keeps its next time.
@@ -166,10 +193,16 @@ impl Schedule {
         if self.definition == declared.definition {
             return false;
         }
-        let latest_at = self.latest_at().zip(declared.latest_at()).map(|(first, new)| first.min(new));
+        let latest_at = self
+            .latest_at()
+            .zip(declared.latest_at())
+            .map(|(first, new)| first.min(new));
         if self.definition.timing != declared.definition.timing {
             self.next = declared.next;
-            declared.runs.iter().for_each(|missed| self.note(missed.clone(), declared.updated_at));
+            declared
+                .runs
+                .iter()
+                .for_each(|missed| self.note(missed.clone(), declared.updated_at));
         }
         self.definition = declared.definition.clone();
         if let Some((latest_at, wanted)) = latest_at.zip(declared.next) {
@@ -187,9 +220,13 @@ impl Schedule {
         let timing = &self.definition.timing;
         if self.is_paused && !is_paused && timing.repeats() {
             let from = now.plus_ms(-self.delay_ms());
-            self.next = self
-                .next
-                .and_then(|next| if next > from { Some(next) } else { timing.next_after(from, next) });
+            self.next = self.next.and_then(|next| {
+                if next > from {
+                    Some(next)
+                } else {
+                    timing.next_after(from, next)
+                }
+            });
         }
         self.is_paused = is_paused;
         self.updated_at = now;
@@ -205,12 +242,19 @@ impl Schedule {
         self.updated_at = now;
         if first < newest {
             let reason = "a newer time had come, so all times until that one were left out";
-            self.note(Run::without_task(first.plus_ms(delay_ms), Outcome::Missed, reason), now);
+            self.note(
+                Run::without_task(first.plus_ms(delay_ms), Outcome::Missed, reason),
+                now,
+            );
         }
         let due_at = newest.plus_ms(delay_ms);
         if self.is_too_late(due_at, now) {
             self.note(
-                Run::without_task(due_at, Outcome::Missed, "the run was overdue by more than late_ms"),
+                Run::without_task(
+                    due_at,
+                    Outcome::Missed,
+                    "the run was overdue by more than late_ms",
+                ),
                 now,
             );
             return None;

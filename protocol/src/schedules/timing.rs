@@ -9,7 +9,10 @@ use crate::base::time_zone;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Timing {
-    Cron { expression: String, time_zone: String },
+    Cron {
+        expression: String,
+        time_zone: String,
+    },
     EveryMs(i64),
     At(Timestamp),
 }
@@ -22,15 +25,22 @@ impl Timing {
 
     /// The first time of a schedule that is declared now.
     pub(super) fn first(&self, now: Timestamp) -> Option<Timestamp> {
-        if let Self::At(time) = self { Some(*time) } else { self.next_after(now, now) }
+        if let Self::At(time) = self {
+            Some(*time)
+        } else {
+            self.next_after(now, now)
+        }
     }
 
     /// The first time after `after`. `known` is any one of the times, from which an interval counts.
     pub(super) fn next_after(&self, after: Timestamp, known: Timestamp) -> Option<Timestamp> {
         match self {
-            Self::Cron { expression, time_zone } => {
-                Cron::read(expression, time_zone::parse(time_zone).ok()?).ok()?.next_after(after)
-            }
+            Self::Cron {
+                expression,
+                time_zone,
+            } => Cron::read(expression, time_zone::parse(time_zone).ok()?)
+                .ok()?
+                .next_after(after),
             Self::EveryMs(ms) => {
                 Some(known.plus_ms((after.ms_since(known).checked_div_euclid(*ms)? + 1) * ms))
             }

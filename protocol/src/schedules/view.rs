@@ -68,9 +68,10 @@ impl Schedule {
             warnings: Vec::new(),
         };
         match definition.timing {
-            Timing::Cron { expression, time_zone } => {
-                (view.cron, view.time_zone) = (Some(expression), Some(time_zone))
-            }
+            Timing::Cron {
+                expression,
+                time_zone,
+            } => (view.cron, view.time_zone) = (Some(expression), Some(time_zone)),
             Timing::EveryMs(ms) => view.every_ms = Some(ms),
             Timing::At(time) => view.at = Some(time),
         }

@@ -25,7 +25,8 @@ const PLACE_CHARS_MAX: usize = 100;
 /// # Errors
 /// [`ErrorCode::InvalidPayload`] with the path of the value that has no canonical form.
 pub fn canonical(name: &str, document: &Json) -> Result<Vec<u8>, Refusal> {
-    let unreadable = |_| Refusal::invalid("the document cannot be converted to canonical JSON (RFC 8785)");
+    let unreadable =
+        |_| Refusal::invalid("the document cannot be converted to canonical JSON (RFC 8785)");
     let text: &RawValue = serde_json::from_str(document.as_str()).map_err(unreadable)?;
     check_unambiguous(text, &mut name.to_owned())?;
     let value: serde_json::Value = document.parse().map_err(unreadable)?;
@@ -69,7 +70,8 @@ fn check_unambiguous(value: &RawValue, place: &mut String) -> Result<(), Refusal
 }
 
 fn refuse(place: &str, what: &str) -> Refusal {
-    let message = format!("{what} (signed or hashed data must be convertible to canonical JSON, RFC 8785)");
+    let message =
+        format!("{what} (signed or hashed data must be convertible to canonical JSON, RFC 8785)");
     if place.is_empty() {
         return Refusal::invalid(message);
     }
@@ -78,7 +80,11 @@ fn refuse(place: &str, what: &str) -> Refusal {
         told.push('…');
     }
     let message = with_field_name(&told, &message);
-    Refusal { field: Some(told.into()), message: Some(message), ..ErrorCode::InvalidPayload.into() }
+    Refusal {
+        field: Some(told.into()),
+        message: Some(message),
+        ..ErrorCode::InvalidPayload.into()
+    }
 }
 
 /// A normalised decimal: 0.`digits` times ten to the power of `exponent`.
@@ -101,7 +107,10 @@ impl Decimal {
         let before = i64::try_from(whole.len()).unwrap_or(i64::MAX);
         let leading = i64::try_from(all.len() - digits.len()).unwrap_or(i64::MAX);
         let exponent = exponent.saturating_add(before).saturating_sub(leading);
-        Self { digits: digits.trim_end_matches('0').to_owned(), exponent }
+        Self {
+            digits: digits.trim_end_matches('0').to_owned(),
+            exponent,
+        }
     }
 
     fn is_whole(&self) -> bool {
@@ -115,7 +124,9 @@ impl Decimal {
 /// digits. The last digit of a full-precision fraction may differ, since it comes from a calculation. In an integer
 /// every digit counts, because it may be an id.
 fn is_kept(number: &str) -> bool {
-    let Ok(double) = number.parse::<f64>() else { return false };
+    let Ok(double) = number.parse::<f64>() else {
+        return false;
+    };
     let said = Decimal::of(number);
     let count = said.digits.len();
     if count == 0 {
@@ -124,7 +135,11 @@ fn is_kept(number: &str) -> bool {
     if double == 0.0 || !double.is_finite() {
         return false;
     }
-    let digits_max = if said.is_whole() { KEPT_DIGITS } else { WRITTEN_DIGITS };
+    let digits_max = if said.is_whole() {
+        KEPT_DIGITS
+    } else {
+        WRITTEN_DIGITS
+    };
     count <= digits_max && double.is_normal()
         || Decimal::of(&format!("{double:e}")) == said
         || count <= DIGITS_MAX && Decimal::of(&format!("{double:.*e}", count - 1)) == said
@@ -169,8 +184,12 @@ mod tests {
             // The double as Rust, C and Python write it, and its exact value.
             let exact = format!("{double:.1080}");
             let exact = exact.trim_end_matches('0').trim_end_matches('.').to_owned();
-            for written in [format!("{double:e}"), format!("{double:.16e}"), format!("{double:.17e}"), exact]
-            {
+            for written in [
+                format!("{double:e}"),
+                format!("{double:.16e}"),
+                format!("{double:.17e}"),
+                exact,
+            ] {
                 assert_eq!(of(&written).unwrap(), form, "{written}");
             }
         }
@@ -179,7 +198,10 @@ mod tests {
     #[test]
     fn what_would_lose_digits_is_refused_by_its_place() {
         for (document, place) in [
-            (r#"{"order":{"ids":[1,9007199254740993]}}"#, "terms.order.ids[1]"),
+            (
+                r#"{"order":{"ids":[1,9007199254740993]}}"#,
+                "terms.order.ids[1]",
+            ),
             (r#"{"n":12345678901234567}"#, "terms.n"),
             (r#"{"n":12345678901234567890}"#, "terms.n"),
             (r#"{"n":0.1234567890123456789}"#, "terms.n"),
@@ -192,8 +214,14 @@ mod tests {
             let refusal = of(document).unwrap_err();
             assert_eq!(refusal.field.as_deref(), Some(place), "{document}");
             let message = refusal.message.unwrap();
-            let starts = [format!("`{place}` is a duplicate key"), format!("`{place}`: the number")];
-            assert!(starts.iter().any(|start| message.starts_with(start)), "{message}");
+            let starts = [
+                format!("`{place}` is a duplicate key"),
+                format!("`{place}`: the number"),
+            ];
+            assert!(
+                starts.iter().any(|start| message.starts_with(start)),
+                "{message}"
+            );
         }
         let long = format!(r#"{{"{}":1e400}}"#, "ü".repeat(1_000));
         assert!(of(&long).unwrap_err().message.unwrap().len() < 400);

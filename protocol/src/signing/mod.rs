@@ -30,7 +30,8 @@ impl PublicKey {
     /// # Errors
     /// Not 32 bytes, not a point of the curve, or of small order, which would verify almost anything.
     pub fn parse(text: &str) -> Result<Self, Refusal> {
-        let refuse = |message: &str| Refusal::field(ErrorCode::InvalidPayload, "public_key", message);
+        let refuse =
+            |message: &str| Refusal::field(ErrorCode::InvalidPayload, "public_key", message);
         let bytes: [u8; 32] =
             decode(text).ok_or_else(|| refuse("must be 32 bytes as base64, base64url or hex"))?;
         Self::from_bytes(bytes).ok_or_else(|| refuse("is not a usable Ed25519 key"))
@@ -42,7 +43,10 @@ impl PublicKey {
         if !is_canonical(&bytes) {
             return None;
         }
-        VerifyingKey::from_bytes(&bytes).ok().filter(|key| !key.is_weak()).map(Self)
+        VerifyingKey::from_bytes(&bytes)
+            .ok()
+            .filter(|key| !key.is_weak())
+            .map(Self)
     }
 
     #[must_use]
@@ -61,9 +65,12 @@ impl PublicKey {
     /// # Errors
     /// [`ErrorCode::InvalidSignature`] with the statement, which the signer compares with what it has signed.
     pub fn verify(&self, statement: &str, signature: &str) -> Result<(), Refusal> {
-        let invalid = || Refusal::new(ErrorCode::InvalidSignature).with("expected_statement", statement);
+        let invalid =
+            || Refusal::new(ErrorCode::InvalidSignature).with("expected_statement", statement);
         let bytes: [u8; 64] = decode(signature).ok_or_else(invalid)?;
-        self.0.verify_strict(statement.as_bytes(), &Signature::from_bytes(&bytes)).map_err(|_| invalid())
+        self.0
+            .verify_strict(statement.as_bytes(), &Signature::from_bytes(&bytes))
+            .map_err(|_| invalid())
     }
 }
 
@@ -76,7 +83,11 @@ impl ServerKey {
     #[must_use]
     pub fn derive(&self, purpose: &'static str) -> [u8; 32] {
         use sha2::{Digest, Sha256};
-        Sha256::new().chain_update(purpose).chain_update(self.0.as_bytes()).finalize().into()
+        Sha256::new()
+            .chain_update(purpose)
+            .chain_update(self.0.as_bytes())
+            .finalize()
+            .into()
     }
 
     /// From 32 random bytes.
@@ -121,19 +132,28 @@ pub(crate) fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
         if text.len() != N * 2 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return None;
         }
-        (0..N).map(|at| u8::from_str_radix(&text[at * 2..at * 2 + 2], 16).ok()).collect::<Option<Vec<u8>>>()
+        (0..N)
+            .map(|at| u8::from_str_radix(&text[at * 2..at * 2 + 2], 16).ok())
+            .collect::<Option<Vec<u8>>>()
     };
     // A hex text of these lengths decodes as base64 too, but to another length, so the order does not matter.
-    [from_hex(), BASE64.decode(text).ok(), BASE64URL.decode(text).ok()]
-        .into_iter()
-        .flatten()
-        .find_map(|bytes| bytes.try_into().ok())
+    [
+        from_hex(),
+        BASE64.decode(text).ok(),
+        BASE64URL.decode(text).ok(),
+    ]
+    .into_iter()
+    .flatten()
+    .find_map(|bytes| bytes.try_into().ok())
 }
 
 /// What the old key signs when an agent's key changes: the agent and the new key, in lower-case hex.
 #[must_use]
 pub fn public_key_statement(agent: AgentId, new_key: &PublicKey) -> String {
-    format!("{DOMAIN}\nagent.public_key\n{agent}\n{}", hex(new_key.as_bytes()))
+    format!(
+        "{DOMAIN}\nagent.public_key\n{agent}\n{}",
+        hex(new_key.as_bytes())
+    )
 }
 
 #[cfg(test)]
@@ -146,17 +166,28 @@ mod tests {
         let signer = SigningKey::from_bytes(&[1; 32]);
         let bytes = signer.verifying_key().to_bytes();
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        for text in
-            [BASE64.encode(bytes), BASE64URL.encode(bytes).trim_end_matches('=').to_owned(), hex.clone()]
-        {
-            assert_eq!(PublicKey::parse(&text).unwrap().as_bytes(), &bytes, "{text}");
+        for text in [
+            BASE64.encode(bytes),
+            BASE64URL.encode(bytes).trim_end_matches('=').to_owned(),
+            hex.clone(),
+        ] {
+            assert_eq!(
+                PublicKey::parse(&text).unwrap().as_bytes(),
+                &bytes,
+                "{text}"
+            );
         }
         // The same key with a sign in the place of a zero.
         let signed = hex.replacen("09", "+9", 1);
         assert_ne!(signed, hex);
-        for bad in
-            ["", "AAAA", &signed, &"zz".repeat(32), &BASE64.encode([0; 32]), &BASE64.encode([0xFF; 32])]
-        {
+        for bad in [
+            "",
+            "AAAA",
+            &signed,
+            &"zz".repeat(32),
+            &BASE64.encode([0; 32]),
+            &BASE64.encode([0xFF; 32]),
+        ] {
             assert!(PublicKey::parse(bad).is_err(), "{bad}");
         }
     }
@@ -165,14 +196,35 @@ mod tests {
     fn a_key_change_is_signed_for_one_agent_and_one_key() {
         let signer = SigningKey::from_bytes(&[1; 32]);
         let old = PublicKey::from_bytes(signer.verifying_key().to_bytes()).unwrap();
-        let new = PublicKey::from_bytes(SigningKey::from_bytes(&[2; 32]).verifying_key().to_bytes()).unwrap();
+        let new =
+            PublicKey::from_bytes(SigningKey::from_bytes(&[2; 32]).verifying_key().to_bytes())
+                .unwrap();
         let agent = AgentId::new(Timestamp::from_unix_ms(1), [0; 10]);
         let other = AgentId::new(Timestamp::from_unix_ms(1), [1; 10]);
-        let signature = BASE64.encode(signer.sign(public_key_statement(agent, &new).as_bytes()).to_bytes());
-        assert_eq!(old.verify(&public_key_statement(agent, &new), &signature), Ok(()));
-        assert!(old.verify(&public_key_statement(other, &new), &signature).is_err());
-        assert!(old.verify(&public_key_statement(agent, &old), &signature).is_err());
-        assert!(new.verify(&public_key_statement(agent, &new), &signature).is_err());
-        assert!(old.verify(&public_key_statement(agent, &new), "AAAA").is_err());
+        let signature = BASE64.encode(
+            signer
+                .sign(public_key_statement(agent, &new).as_bytes())
+                .to_bytes(),
+        );
+        assert_eq!(
+            old.verify(&public_key_statement(agent, &new), &signature),
+            Ok(())
+        );
+        assert!(
+            old.verify(&public_key_statement(other, &new), &signature)
+                .is_err()
+        );
+        assert!(
+            old.verify(&public_key_statement(agent, &old), &signature)
+                .is_err()
+        );
+        assert!(
+            new.verify(&public_key_statement(agent, &new), &signature)
+                .is_err()
+        );
+        assert!(
+            old.verify(&public_key_statement(agent, &new), "AAAA")
+                .is_err()
+        );
     }
 }

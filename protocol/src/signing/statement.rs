@@ -41,7 +41,11 @@ impl Digest {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let hex = text.strip_prefix("sha256:").unwrap_or(text);
-        if hex.len() != 64 || !hex.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
+        if hex.len() != 64
+            || !hex
+                .bytes()
+                .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+        {
             return None;
         }
         let mut bytes = [0; 32];
@@ -98,7 +102,10 @@ pub fn offer(
     amount: Amount,
     terms: Digest,
 ) -> String {
-    lines("negotiation.offer", &[session, agent, &own_offer_no, &amount.micros(), &terms])
+    lines(
+        "negotiation.offer",
+        &[session, agent, &own_offer_no, &amount.micros(), &terms],
+    )
 }
 
 /// Stands for an absent field.
@@ -121,9 +128,15 @@ pub fn accept(
     provider_offer: Option<Amount>,
     terms: Digest,
 ) -> String {
-    let (client, provider) = (client_offer.map(Amount::micros), provider_offer.map(Amount::micros));
+    let (client, provider) = (
+        client_offer.map(Amount::micros),
+        provider_offer.map(Amount::micros),
+    );
     let (client, provider) = (or_absent(client.as_ref()), or_absent(provider.as_ref()));
-    lines("negotiation.accept", &[session, agent, &amount.micros(), client, provider, &terms])
+    lines(
+        "negotiation.accept",
+        &[session, agent, &amount.micros(), client, provider, &terms],
+    )
 }
 
 /// What the server attests of an agreement: everything in it that its parties have not signed themselves, and that
@@ -153,9 +166,15 @@ impl Attested<'_> {
     #[must_use]
     pub fn statement(&self) -> String {
         let task = self.task.unwrap_or(&ABSENT);
-        let keys = [hex(self.client.1.as_bytes()), hex(self.provider.1.as_bytes())];
+        let keys = [
+            hex(self.client.1.as_bytes()),
+            hex(self.provider.1.as_bytes()),
+        ];
         let (base_price, amount) = (self.base_price.micros(), self.amount.micros());
-        let [client_offer, provider_offer] = self.offers.each_ref().map(|offer| or_absent(offer.as_ref()));
+        let [client_offer, provider_offer] = self
+            .offers
+            .each_ref()
+            .map(|offer| or_absent(offer.as_ref()));
         lines(
             "negotiation.agreement",
             &[
@@ -194,7 +213,18 @@ pub struct Transfer<'a> {
 impl Transfer<'_> {
     fn lines(&self, purpose: &str) -> String {
         let (a, b) = (self.balances.0.micros(), self.balances.1.micros());
-        lines(purpose, &[self.channel, &self.nonce, self.from, self.to, &self.amount.micros(), &a, &b])
+        lines(
+            purpose,
+            &[
+                self.channel,
+                &self.nonce,
+                self.from,
+                self.to,
+                &self.amount.micros(),
+                &a,
+                &b,
+            ],
+        )
     }
 
     /// What the payer signs.
@@ -213,7 +243,15 @@ impl Transfer<'_> {
 /// What both sides sign to close a payment channel, the same for both.
 #[must_use]
 pub fn close(channel: &dyn Display, last_nonce: u64, balances: (Amount, Amount)) -> String {
-    lines("payment.close", &[channel, &last_nonce, &balances.0.micros(), &balances.1.micros()])
+    lines(
+        "payment.close",
+        &[
+            channel,
+            &last_nonce,
+            &balances.0.micros(),
+            &balances.1.micros(),
+        ],
+    )
 }
 
 /// A message as its sender signs it.
@@ -234,7 +272,10 @@ impl Message<'_> {
     /// [`ErrorCode::InvalidPayload`] if a field contains a control character such as a line break, or the key is "-".
     /// Either would make the statement ambiguous.
     pub fn statement(&self) -> Result<String, Refusal> {
-        for (field, text) in [("type", self.kind), ("dedup_key", self.dedup_key.unwrap_or_default())] {
+        for (field, text) in [
+            ("type", self.kind),
+            ("dedup_key", self.dedup_key.unwrap_or_default()),
+        ] {
             if text.chars().any(char::is_control) {
                 return Err(Refusal::field(
                     ErrorCode::InvalidPayload,
@@ -251,7 +292,17 @@ impl Message<'_> {
             ));
         }
         let key = self.dedup_key.unwrap_or(ABSENT);
-        Ok(lines("message", &[self.from, self.to, &self.kind, &self.version, &key, &self.payload]))
+        Ok(lines(
+            "message",
+            &[
+                self.from,
+                self.to,
+                &self.kind,
+                &self.version,
+                &key,
+                &self.payload,
+            ],
+        ))
     }
 }
 

@@ -131,7 +131,11 @@ pub struct StepRecord {
     #[serde(default, skip_serializing_if = "is_default")]
     pub output: Option<Json>,
     /// Any JSON.
-    #[serde(default, deserialize_with = "given", skip_serializing_if = "is_default")]
+    #[serde(
+        default,
+        deserialize_with = "given",
+        skip_serializing_if = "is_default"
+    )]
     pub result: Option<Json>,
 }
 
@@ -140,9 +144,21 @@ impl StepRecord {
     #[must_use]
     pub fn bytes(&self) -> usize {
         const FIXED_BYTES: usize = 128;
-        let documents = [&self.error, &self.marks, &self.state, &self.output, &self.result];
-        let documents = documents.into_iter().flatten().map(|document| document.as_bytes().len());
-        let texts = [&self.digest, &self.question].into_iter().flatten().chain([&self.key, &self.name]);
+        let documents = [
+            &self.error,
+            &self.marks,
+            &self.state,
+            &self.output,
+            &self.result,
+        ];
+        let documents = documents
+            .into_iter()
+            .flatten()
+            .map(|document| document.as_bytes().len());
+        let texts = [&self.digest, &self.question]
+            .into_iter()
+            .flatten()
+            .chain([&self.key, &self.name]);
         FIXED_BYTES + documents.sum::<usize>() + texts.map(String::len).sum::<usize>()
     }
 }

@@ -56,7 +56,10 @@ fn check(record: &mut StepRecord, limits: &Limits) -> Result<(), Refusal> {
             "a step record's `number` must be greater than the number of its parent record (`parent`)",
         ));
     }
-    record.error = record.error.take().map(|error: Json| fit_error(error, limits.task_error_bytes_max));
+    record.error = record
+        .error
+        .take()
+        .map(|error: Json| fit_error(error, limits.task_error_bytes_max));
     Ok(())
 }
 
@@ -67,13 +70,26 @@ impl StepWrites {
         logs: Option<Vec<NewLogLine>>,
         limits: &Limits,
     ) -> Result<Option<Self>, Refusal> {
-        let mut writes = Self { records: records.unwrap_or_default(), logs: logs.unwrap_or_default() };
-        writes.records.iter_mut().try_for_each(|record| check(record, limits))?;
-        writes.logs.drain(..writes.logs.len().saturating_sub(limits.log_lines_per_task_max));
+        let mut writes = Self {
+            records: records.unwrap_or_default(),
+            logs: logs.unwrap_or_default(),
+        };
+        writes
+            .records
+            .iter_mut()
+            .try_for_each(|record| check(record, limits))?;
+        writes.logs.drain(
+            ..writes
+                .logs
+                .len()
+                .saturating_sub(limits.log_lines_per_task_max),
+        );
         for line in &mut writes.logs {
             shorten(&mut line.level, LEVEL_CHARS_MAX);
             shorten(&mut line.message, MESSAGE_CHARS_MAX);
-            line.step.iter_mut().for_each(|name| shorten(name, NAME_CHARS_MAX));
+            line.step
+                .iter_mut()
+                .for_each(|name| shorten(name, NAME_CHARS_MAX));
         }
         Ok(Some(writes).filter(|writes| !is_default(writes)))
     }
@@ -85,12 +101,19 @@ impl StepWrites {
 
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.record_bytes() + self.logs.iter().map(|line| line.message.len()).sum::<usize>()
+        self.record_bytes()
+            + self
+                .logs
+                .iter()
+                .map(|line| line.message.len())
+                .sum::<usize>()
     }
 
     /// The operations that have lost a race. Their questions and children end too.
     pub fn withdrawn(&self) -> impl Iterator<Item = &StepRecord> {
-        self.records.iter().filter(|record| record.status == StepStatus::Withdrawn)
+        self.records
+            .iter()
+            .filter(|record| record.status == StepStatus::Withdrawn)
     }
 
     /// A sentence about the records that a replay has passed over, if there are any.
@@ -112,17 +135,42 @@ mod tests {
     use super::*;
 
     fn refusal_of(record: StepRecord) -> String {
-        let limits = Limits { steps_per_task_max: 10, step_result_bytes_max: 4, ..Limits::default() };
-        StepWrites::read(Some(vec![record]), None, &limits).unwrap_err().sentence().to_owned()
+        let limits = Limits {
+            steps_per_task_max: 10,
+            step_result_bytes_max: 4,
+            ..Limits::default()
+        };
+        StepWrites::read(Some(vec![record]), None, &limits)
+            .unwrap_err()
+            .sentence()
+            .to_owned()
     }
 
     #[test]
     fn a_refusal_names_the_limit_that_a_record_is_beyond() {
-        let first = StepRecord { number: 1, ..StepRecord::default() };
-        assert!(refusal_of(StepRecord { number: 11, ..first.clone() }).contains("steps_per_task_max"));
-        let large = StepRecord { result: Some(Json::of("large")), ..first.clone() };
+        let first = StepRecord {
+            number: 1,
+            ..StepRecord::default()
+        };
+        assert!(
+            refusal_of(StepRecord {
+                number: 11,
+                ..first.clone()
+            })
+            .contains("steps_per_task_max")
+        );
+        let large = StepRecord {
+            result: Some(Json::of("large")),
+            ..first.clone()
+        };
         assert!(refusal_of(large).contains("step_result_bytes_max"));
-        assert!(refusal_of(StepRecord { parent: Some(1), ..first }).contains("its parent record"));
+        assert!(
+            refusal_of(StepRecord {
+                parent: Some(1),
+                ..first
+            })
+            .contains("its parent record")
+        );
     }
 
     #[test]
@@ -133,16 +181,30 @@ mod tests {
             );
             serde_json::from_str::<StepRecord>(&text).unwrap().result
         };
-        assert_eq!((read(""), read(r#","result":null"#)), (None, Some(Json::null())));
+        assert_eq!(
+            (read(""), read(r#","result":null"#)),
+            (None, Some(Json::null()))
+        );
     }
 
     #[test]
     fn a_timeline_names_the_first_records_that_were_left_behind() {
-        let record =
-            |name: u8| StepRecord { name: name.to_string(), left_behind: true, ..StepRecord::default() };
-        let said =
-            |count| StepWrites { records: (0..count).map(record).collect(), logs: Vec::new() }.left_behind();
+        let record = |name: u8| StepRecord {
+            name: name.to_string(),
+            left_behind: true,
+            ..StepRecord::default()
+        };
+        let said = |count| {
+            StepWrites {
+                records: (0..count).map(record).collect(),
+                logs: Vec::new(),
+            }
+            .left_behind()
+        };
         assert_eq!(said(0), None);
-        assert_eq!(said(7).unwrap(), "the replay did not reach '0', '1', '2', '3', '4' and 2 more");
+        assert_eq!(
+            said(7).unwrap(),
+            "the replay did not reach '0', '1', '2', '3', '4' and 2 more"
+        );
     }
 }

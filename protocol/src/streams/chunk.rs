@@ -58,7 +58,11 @@ pub struct ChunkPart {
 impl ChunkPart {
     #[must_use]
     pub fn plain(part: Json) -> Box<Self> {
-        Box::new(Self { part, checkpoint: None, steps: None })
+        Box::new(Self {
+            part,
+            checkpoint: None,
+            steps: None,
+        })
     }
 }
 
@@ -78,9 +82,14 @@ impl NewCheckpoint {
         if sent.as_bytes().len() > limit.value {
             return Err(limit.passed_by(ErrorCode::InvalidPayload, "checkpoint", "bytes of JSON"));
         }
-        let numbered =
-            sent.parse::<Self>().ok().filter(|read| read.seq.is_some() && sent.as_bytes().starts_with(b"{"));
-        Ok(numbered.unwrap_or(Self { seq: None, state: sent }))
+        let numbered = sent
+            .parse::<Self>()
+            .ok()
+            .filter(|read| read.seq.is_some() && sent.as_bytes().starts_with(b"{"));
+        Ok(numbered.unwrap_or(Self {
+            seq: None,
+            state: sent,
+        }))
     }
 }
 
@@ -108,7 +117,12 @@ impl ServerPart {
 
     /// `None` for a chunk that the server did not write.
     pub(super) fn number_of(chunk: &Chunk) -> Option<u32> {
-        chunk.idempotency_key.as_ref()?.strip_prefix(Self::KEY_PREFIX)?.parse().ok()
+        chunk
+            .idempotency_key
+            .as_ref()?
+            .strip_prefix(Self::KEY_PREFIX)?
+            .parse()
+            .ok()
     }
 
     /// `resuming` is the attempt, if any, that has said that it continues earlier output.
@@ -140,14 +154,25 @@ pub struct ChunkClaim {
 
 impl ChunkClaim {
     /// Stands for no claim: its empty chunk has the owner append the server's parts, and is acknowledged after them.
-    pub const CATCH_UP: Self = Self { attempt: 0, resume: true, is_last: true };
+    pub const CATCH_UP: Self = Self {
+        attempt: 0,
+        resume: true,
+        is_last: true,
+    };
 }
 
 impl NewChunk {
     #[must_use]
     pub fn empty() -> Self {
         let (kind, metadata) = (ChunkKind::default(), Json::empty_object());
-        Self { content: Piece::default(), kind, metadata, idempotency_key: None, claim: None, part: None }
+        Self {
+            content: Piece::default(),
+            kind,
+            metadata,
+            idempotency_key: None,
+            claim: None,
+            part: None,
+        }
     }
 
     #[must_use]
@@ -158,7 +183,11 @@ impl NewChunk {
     /// Bytes of the chunk's content and its part.
     #[must_use]
     pub fn output_bytes(&self) -> usize {
-        self.content.text.len() + self.part.as_ref().map_or(0, |typed| typed.part.as_bytes().len())
+        self.content.text.len()
+            + self
+                .part
+                .as_ref()
+                .map_or(0, |typed| typed.part.as_bytes().len())
     }
 
     #[must_use]
@@ -176,7 +205,11 @@ impl NewChunk {
     pub fn under(self, claim: ChunkClaim) -> Self {
         // Cannot collide: client keys contain no control characters.
         let own = |key| smol_str::format_smolstr!("\u{2}{}/{key}", claim.attempt);
-        Self { idempotency_key: self.idempotency_key.map(own), claim: Some(claim), ..self }
+        Self {
+            idempotency_key: self.idempotency_key.map(own),
+            claim: Some(claim),
+            ..self
+        }
     }
 }
 
@@ -203,8 +236,14 @@ impl Header {
             rest = after;
             take_number(&mut rest, KEEP_SEQ).unwrap_or(0)
         });
-        let kind = rest.strip_prefix(PART.as_bytes()).and_then(PartKind::of_encoded);
-        Self { attempt, restart, kind: kind.unwrap_or(PartKind::Text) }
+        let kind = rest
+            .strip_prefix(PART.as_bytes())
+            .and_then(PartKind::of_encoded);
+        Self {
+            attempt,
+            restart,
+            kind: kind.unwrap_or(PartKind::Text),
+        }
     }
 
     /// The last seq that the chunk's restart keeps, if it keeps any.
@@ -255,7 +294,9 @@ pub fn events_of<'a>(
 ) -> Vec<(&'static str, Json)> {
     let mut events = Vec::with_capacity(chunks.len());
     for (seq, body) in chunks {
-        events.extend(restart_before(seq, body, reads_parts).map(|restart| (event::STREAM_RESTART, restart)));
+        events.extend(
+            restart_before(seq, body, reads_parts).map(|restart| (event::STREAM_RESTART, restart)),
+        );
         events.push((event::STREAM_CHUNK, body.clone()));
     }
     events
@@ -280,7 +321,11 @@ impl Chunk {
     pub fn lost(seq: u64) -> Self {
         let rest = r#""content":"","kind":"artifact","timestamp":"1970-01-01T00:00:00.000Z","metadata":{}}"#;
         let body = Json::from_trusted_bytes(format!("{LOST}\"seq\":{seq},{rest}").into());
-        Self { seq, body, idempotency_key: None }
+        Self {
+            seq,
+            body,
+            idempotency_key: None,
+        }
     }
 
     /// Whether this is the body of a [`Self::lost`] chunk.
@@ -297,11 +342,16 @@ impl Chunk {
         now: Timestamp,
     ) -> Self {
         let seq = before.last_seq + 1;
-        let is_new_attempt =
-            new.claim.is_some_and(|claim| claim.attempt > before.attempt.max(1) && !claim.resume);
+        let is_new_attempt = new
+            .claim
+            .is_some_and(|claim| claim.attempt > before.attempt.max(1) && !claim.resume);
         let header = Header {
-            attempt: new.claim.map_or(0, |claim| claim.attempt).max(before.attempt),
-            restart: Some(before.keep_seq).filter(|keep_seq| is_new_attempt && *keep_seq < before.last_seq),
+            attempt: new
+                .claim
+                .map_or(0, |claim| claim.attempt)
+                .max(before.attempt),
+            restart: Some(before.keep_seq)
+                .filter(|keep_seq| is_new_attempt && *keep_seq < before.last_seq),
             kind: new
                 .part
                 .as_ref()
@@ -311,8 +361,11 @@ impl Chunk {
         let mut out = Vec::with_capacity(new.output_bytes() + new.metadata.as_bytes().len() + 120);
         let half = half.filter(|_| header.restart.is_none());
         // Other parts pass the half of a character on to the next text.
-        let (content, half) =
-            if header.kind == PartKind::Text { new.content.behind(half) } else { (String::new(), half) };
+        let (content, half) = if header.kind == PartKind::Text {
+            new.content.behind(half)
+        } else {
+            (String::new(), half)
+        };
         header.write(&mut out);
         if let Some(typed) = &new.part {
             out.extend_from_slice(PART.as_bytes());
@@ -335,14 +388,24 @@ impl Chunk {
             out.push(b'"');
         }
         out.push(b'}');
-        Self { seq, body: Json::from_trusted_bytes(out.into()), idempotency_key: new.idempotency_key }
+        Self {
+            seq,
+            body: Json::from_trusted_bytes(out.into()),
+            idempotency_key: new.idempotency_key,
+        }
     }
 
     /// The trailing high surrogate, which the next chunk needs.
     pub(super) fn half(&self) -> Option<HighSurrogate> {
         // Without one the body ends with the metadata, which is an object.
-        let (before, digits) = self.body.as_bytes().strip_suffix(b"\"}")?.split_last_chunk::<4>()?;
-        let digits = std::str::from_utf8(digits).ok().filter(|_| before.ends_with(HALF.as_bytes()))?;
+        let (before, digits) = self
+            .body
+            .as_bytes()
+            .strip_suffix(b"\"}")?
+            .split_last_chunk::<4>()?;
+        let digits = std::str::from_utf8(digits)
+            .ok()
+            .filter(|_| before.ends_with(HALF.as_bytes()))?;
         HighSurrogate::read(digits)
     }
 

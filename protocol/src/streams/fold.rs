@@ -44,7 +44,11 @@ pub enum Added {
 }
 
 fn identity(part: &Part) -> Option<Identity> {
-    Some((part.kind, part.string("id")?, part.string("name").filter(|_| part.kind == PartKind::Data)))
+    Some((
+        part.kind,
+        part.string("id")?,
+        part.string("name").filter(|_| part.kind == PartKind::Data),
+    ))
 }
 
 #[derive(Deserialize)]
@@ -70,7 +74,10 @@ impl Fold {
     /// Begins a new part for text that goes on after a step, wait or answer. Chat clients take back only whole parts.
     #[must_use]
     pub fn splitting() -> Self {
-        Self { split_at: Some(0), ..Self::default() }
+        Self {
+            split_at: Some(0),
+            ..Self::default()
+        }
     }
 
     /// Adds the next chunk.
@@ -84,8 +91,10 @@ impl Fold {
     /// Discards the unfinished step. Returns the parts that are gone or have changed.
     pub fn restart(&mut self) -> Vec<Part> {
         // Questions stay open, whatever becomes of the attempt.
-        let mut discarded: Vec<Part> =
-            self.parts.extract_if(self.kept.., |part| !part.kind.is_of_server()).collect();
+        let mut discarded: Vec<Part> = self
+            .parts
+            .extract_if(self.kept.., |part| !part.kind.is_of_server())
+            .collect();
         for (place, savepoint) in std::mem::take(&mut self.extended) {
             discarded.push(self.parts[place].clone());
             self.parts[place].roll_back(savepoint);
@@ -124,21 +133,33 @@ impl Fold {
     fn insert(&mut self, part: Part) -> usize {
         let identity = identity(&part);
         let is_text = matches!(part.kind, PartKind::Text | PartKind::Reasoning);
-        let is_same_sort =
-            |last: &Part| is_text && last.kind == part.kind && last.get("parent") == part.get("parent");
+        let is_same_sort = |last: &Part| {
+            is_text && last.kind == part.kind && last.get("parent") == part.get("parent")
+        };
         let earlier = match &identity {
             Some(identity) => self.places.get(identity).copied(),
-            None => self.parts.len().checked_sub(1).filter(|last| is_same_sort(&self.parts[*last])),
+            None => self
+                .parts
+                .len()
+                .checked_sub(1)
+                .filter(|last| is_same_sort(&self.parts[*last])),
         };
-        let first_open = self.split_at.filter(|_| is_text || part.kind == PartKind::Step).unwrap_or(0);
-        let Some(place) = earlier.filter(|place| *place >= first_open && !self.parts[*place].is("done"))
+        let first_open = self
+            .split_at
+            .filter(|_| is_text || part.kind == PartKind::Step)
+            .unwrap_or(0);
+        let Some(place) =
+            earlier.filter(|place| *place >= first_open && !self.parts[*place].is("done"))
         else {
-            self.places.extend(identity.map(|identity| (identity, self.parts.len())));
+            self.places
+                .extend(identity.map(|identity| (identity, self.parts.len())));
             self.parts.push(part);
             return self.parts.len() - 1;
         };
         if place < self.kept {
-            self.extended.entry(place).or_insert_with(|| self.parts[place].savepoint());
+            self.extended
+                .entry(place)
+                .or_insert_with(|| self.parts[place].savepoint());
         }
         self.parts[place].extend(part);
         place
@@ -180,7 +201,12 @@ impl Fold {
     /// The parts of a task that has ended, with its output if it completed.
     #[must_use]
     pub fn into_ended(self, output: Option<&Json>) -> Vec<Part> {
-        let Self { mut parts, last, last_seq, .. } = self;
+        let Self {
+            mut parts,
+            last,
+            last_seq,
+            ..
+        } = self;
         take_replaced(&mut parts);
         let mut added = missing_results(&parts);
         if !parts.iter().any(Part::is_answer_text) {
@@ -215,18 +241,21 @@ fn missing_results(parts: &[Part]) -> Vec<Part> {
                 }
             }
             PartKind::Wait => {
-                let questions =
-                    part.get("questions").and_then(|questions| questions.parse::<Vec<Question>>().ok());
+                let questions = part
+                    .get("questions")
+                    .and_then(|questions| questions.parse::<Vec<Question>>().ok());
                 let run_by_client = questions
                     .into_iter()
                     .flatten()
                     .filter(|question| question.kind == "tool" && question.task_id.is_none());
-                calls_of_questions
-                    .extend(run_by_client.filter_map(|question| Some((question.id, question.call?))));
+                calls_of_questions.extend(
+                    run_by_client.filter_map(|question| Some((question.id, question.call?))),
+                );
             }
-            PartKind::Answer => {
-                closed.extend(part.string("question").and_then(|id| calls_of_questions.remove(&id)))
-            }
+            PartKind::Answer => closed.extend(
+                part.string("question")
+                    .and_then(|id| calls_of_questions.remove(&id)),
+            ),
             PartKind::ToolResult => closed.extend(part.string("call")),
             _ => {}
         }
@@ -236,9 +265,17 @@ fn missing_results(parts: &[Part]) -> Vec<Part> {
         let result = Part::new(PartKind::ToolResult)
             .with("call", &id)
             .with("error", "the task ended before this call did");
-        Some(call.get("parent").into_iter().fold(result, |result, parent| result.with("parent", parent)))
+        Some(
+            call.get("parent")
+                .into_iter()
+                .fold(result, |result, parent| result.with("parent", parent)),
+        )
     };
-    parts.iter().filter(|part| part.kind == PartKind::ToolCall).filter_map(close).collect()
+    parts
+        .iter()
+        .filter(|part| part.kind == PartKind::ToolCall)
+        .filter_map(close)
+        .collect()
 }
 
 /// The text that survives restarts, for a reader that knows no parts and so discards everything.
@@ -256,7 +293,9 @@ impl KeptText {
             self.text.truncate(self.kept_bytes);
         }
         match header.kind {
-            PartKind::Text => self.text.extend(chunk.body.parse().map(|Body { content, .. }| content)),
+            PartKind::Text => self
+                .text
+                .extend(chunk.body.parse().map(|Body { content, .. }| content)),
             kind if ends_step(chunk, kind) => self.kept_bytes = self.text.len(),
             _ => {}
         }
@@ -272,13 +311,17 @@ impl KeptText {
             content: &'a serde_json::value::RawValue,
         }
         let text = body.as_str();
-        let Ok(Content { content }) = serde_json::from_str(text) else { return body.clone() };
+        let Ok(Content { content }) = serde_json::from_str(text) else {
+            return body.clone();
+        };
         // Spliced, since the header has to stay in front.
         let opening_quote = content.get().as_ptr().addr() - text.as_ptr().addr();
         let kept = Json::of(&self.text[..self.kept_bytes]);
         let unclosed = kept.as_str().strip_suffix('"').unwrap_or_default();
         Json::from_trusted_bytes(
-            [&text[..opening_quote], unclosed, &text[opening_quote + 1..]].concat().into(),
+            [&text[..opening_quote], unclosed, &text[opening_quote + 1..]]
+                .concat()
+                .into(),
         )
     }
 }

@@ -9,7 +9,9 @@ const BEYOND_ALL_CHUNKS: u64 = 1 << 48;
 /// Whether a reader that resumes after this seq, in the generation `named`, may have chunks that a restore has undone.
 #[must_use]
 pub fn must_start_over(after: Option<u64>, named: u64, current: u64) -> bool {
-    current != 0 && named != current && after.is_some_and(|seq| (1..BEYOND_ALL_CHUNKS).contains(&seq))
+    current != 0
+        && named != current
+        && after.is_some_and(|seq| (1..BEYOND_ALL_CHUNKS).contains(&seq))
 }
 
 /// The payload of the `stream.restart` after which a reader gets the whole stream again.
@@ -22,5 +24,8 @@ pub fn start_over() -> Json {
 #[must_use]
 pub fn split_event_id(id: &str) -> (&str, Option<u64>) {
     let id = id.trim_matches(|c: char| c.is_whitespace() || c == '"');
-    id.split_once('@').map_or((id, None), |(position, generation)| (position, generation.parse().ok()))
+    id.split_once('@')
+        .map_or((id, None), |(position, generation)| {
+            (position, generation.parse().ok())
+        })
 }

@@ -53,7 +53,10 @@ impl Lines {
                 self.searched = self.start;
             }
             let found = memchr::memchr2(b'\n', b'\r', &self.bytes[self.searched..]);
-            let (start, end) = (self.start, found.map_or(self.bytes.len(), |at| self.searched + at));
+            let (start, end) = (
+                self.start,
+                found.map_or(self.bytes.len(), |at| self.searched + at),
+            );
             if end - start > bytes_max {
                 return Err(TooLong);
             }
@@ -61,7 +64,8 @@ impl Lines {
                 self.searched = end;
                 return Ok(None);
             }
-            (self.start, self.searched, self.is_after_return) = (end + 1, end + 1, self.bytes[end] == b'\r');
+            (self.start, self.searched, self.is_after_return) =
+                (end + 1, end + 1, self.bytes[end] == b'\r');
             self.ended += 1;
             if !self.bytes[start..end].trim_ascii().is_empty() {
                 return Ok(Some((self.ended, &self.bytes[start..end])));
@@ -118,7 +122,10 @@ mod tests {
         let text = "one\r\n\r\n two \rthree\n \t\n\nfour";
         let expected = [(1, "one"), (3, " two "), (4, "three"), (7, "four")];
         for part_bytes in 1..=text.len() {
-            assert_eq!(read(text, part_bytes, 5), Ok(expected.map(|(n, line)| (n, line.into())).into()));
+            assert_eq!(
+                read(text, part_bytes, 5),
+                Ok(expected.map(|(n, line)| (n, line.into())).into())
+            );
             assert_eq!(read(text, part_bytes, 4), Err(3));
         }
     }

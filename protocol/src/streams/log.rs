@@ -61,7 +61,11 @@ impl StreamLog {
     #[must_use]
     pub fn restore(last_seq: u64, newest: Vec<Chunk>) -> Self {
         debug_assert!(newest.last().is_none_or(|chunk| chunk.seq == last_seq));
-        let mut log = Self { last_seq, durable_seq: last_seq, ..Self::default() };
+        let mut log = Self {
+            last_seq,
+            durable_seq: last_seq,
+            ..Self::default()
+        };
         for chunk in newest {
             log.hold(chunk);
         }
@@ -93,7 +97,11 @@ impl StreamLog {
 
     /// Gives the chunk its seq and appends it.
     pub fn append(&mut self, new: NewChunk, now: Timestamp) -> Chunk {
-        let before = Summary { last_seq: self.last_seq, attempt: self.attempt(), ..self.summary };
+        let before = Summary {
+            last_seq: self.last_seq,
+            attempt: self.attempt(),
+            ..self.summary
+        };
         let chunk = Chunk::encode(before, self.half, new, now);
         self.last_seq += 1;
         self.hold(chunk.clone());
@@ -201,12 +209,19 @@ impl StreamLog {
         }
         let first = self.first_in_memory();
         if after + 1 < first {
-            return Read::Stored { upto: upto.min(first - 1) };
+            return Read::Stored {
+                upto: upto.min(first - 1),
+            };
         }
         let skip = usize::try_from(after + 1 - first).unwrap_or(usize::MAX);
         let mut bytes = 0;
         let mut chunks = Vec::new();
-        for chunk in self.chunks.iter().skip(skip).take_while(|chunk| chunk.seq <= upto) {
+        for chunk in self
+            .chunks
+            .iter()
+            .skip(skip)
+            .take_while(|chunk| chunk.seq <= upto)
+        {
             bytes += chunk.weight();
             if !chunks.is_empty() && bytes > bytes_max {
                 break;
@@ -219,7 +234,9 @@ impl StreamLog {
     /// First seq in memory; one past the last when memory holds none.
     #[must_use]
     pub fn first_in_memory(&self) -> u64 {
-        self.chunks.front().map_or(self.last_seq + 1, |chunk| chunk.seq)
+        self.chunks
+            .front()
+            .map_or(self.last_seq + 1, |chunk| chunk.seq)
     }
 
     /// Seq of the newest chunk, 0 when there is none.
@@ -257,8 +274,14 @@ impl StreamLog {
 }
 
 /// Aliases of `after_seq`: the REST and SSE names, and their camelCase forms.
-const AFTER_SEQ_ALIASES: [&str; 6] =
-    ["after", "afterSeq", "last_seq", "lastSeq", "last_event_id", "lastEventId"];
+const AFTER_SEQ_ALIASES: [&str; 6] = [
+    "after",
+    "afterSeq",
+    "last_seq",
+    "lastSeq",
+    "last_event_id",
+    "lastEventId",
+];
 
 /// The resume cursor (`after_seq`) of a join payload. A payload that is not an object has none, since Phoenix accepts
 /// any. An alias whose value is not a seq is ignored: it may mean something else.
@@ -277,9 +300,15 @@ pub fn join_cursor(payload: &str) -> Result<Option<u64>, Refusal> {
             .and_then(read_seq)
             .map(Some)
             .ok_or_else(|| {
-                Refusal::field(ErrorCode::InvalidPayload, "after_seq", "must be a non-negative integer")
+                Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    "after_seq",
+                    "must be a non-negative integer",
+                )
             }),
-        _ => Ok(AFTER_SEQ_ALIASES.iter().find_map(|name| read_seq(sent.get(*name)?))),
+        _ => Ok(AFTER_SEQ_ALIASES
+            .iter()
+            .find_map(|name| read_seq(sent.get(*name)?))),
     }
 }
 
@@ -287,13 +316,16 @@ pub fn join_cursor(payload: &str) -> Result<Option<u64>, Refusal> {
 #[must_use]
 pub fn join_reads_parts(payload: &str) -> bool {
     let sent: BTreeMap<String, Json> = serde_json::from_str(payload).unwrap_or_default();
-    sent.get("parts").is_some_and(|parts| parts.as_str().trim_matches('"') == "true")
+    sent.get("parts")
+        .is_some_and(|parts| parts.as_str().trim_matches('"') == "true")
 }
 
 /// Parses a seq from a number (some languages send `2.0`) or a string (an SSE event `id`).
 fn read_seq(value: &Json) -> Option<u64> {
     let (text, _) = split_event_id(value.as_str());
-    let whole = text.split_once('.').filter(|(_, rest)| rest.bytes().all(|digit| digit == b'0'));
+    let whole = text
+        .split_once('.')
+        .filter(|(_, rest)| rest.bytes().all(|digit| digit == b'0'));
     whole.map_or(text, |(whole, _)| whole).parse().ok()
 }
 

@@ -91,8 +91,8 @@ impl PartKind {
 /// The first bytes that a field's JSON may have, and that in words. `None` for a field that takes any JSON.
 fn form_of(field: &str) -> Option<(&'static [u8], &'static str)> {
     match field {
-        "id" | "parent" | "text" | "name" | "call" | "url" | "media_type" | "status" | "task_id"
-        | "protocol" => Some((b"\"", "a string")),
+        "id" | "parent" | "text" | "name" | "call" | "url" | "media_type" | "status"
+        | "task_id" | "protocol" => Some((b"\"", "a string")),
         "arguments" => Some((b"\"", "a string that holds JSON")),
         "done" | "denied" | "transient" => Some((b"tf", "true or false")),
         "extra" => Some((b"{", "an object")),
@@ -122,12 +122,20 @@ pub(super) struct Savepoint {
 impl Part {
     #[must_use]
     pub const fn new(kind: PartKind) -> Self {
-        Self { kind, text: None, seq: None, fields: Fields::new() }
+        Self {
+            kind,
+            text: None,
+            seq: None,
+            fields: Fields::new(),
+        }
     }
 
     #[must_use]
     pub fn of_text(text: String) -> Self {
-        Self { text: Some(text), ..Self::new(PartKind::Text) }
+        Self {
+            text: Some(text),
+            ..Self::new(PartKind::Text)
+        }
     }
 
     /// A string as text, and other JSON as data of this name. `None` for `null`.
@@ -135,7 +143,11 @@ impl Part {
     pub fn of_document(name: &str, document: &Json) -> Option<Self> {
         match document.parse::<Option<String>>() {
             Ok(text) => text.map(Self::of_text),
-            Err(_) => Some(Self::new(PartKind::Data).with("name", name).with("data", document)),
+            Err(_) => Some(
+                Self::new(PartKind::Data)
+                    .with("name", name)
+                    .with("data", document),
+            ),
         }
     }
 
@@ -156,12 +168,17 @@ impl Part {
     /// Like [`Self::with`], if there is a value.
     #[must_use]
     pub fn with_some(self, field: &str, value: Option<impl Serialize>) -> Self {
-        value.iter().fold(self, |part, value| part.with(field, value))
+        value
+            .iter()
+            .fold(self, |part, value| part.with(field, value))
     }
 
     #[must_use]
     pub fn with_text(self, text: impl Into<String>) -> Self {
-        Self { text: Some(text.into()), ..self }
+        Self {
+            text: Some(text.into()),
+            ..self
+        }
     }
 
     /// Reads a part of one of these types. Errors name the field below `path`.
@@ -169,29 +186,46 @@ impl Part {
         let invalid = |field: &str, message: String| {
             Refusal::saying(ErrorCode::InvalidPayload, message).named(format!("{path}.{field}"))
         };
-        let mut fields: Fields = json
-            .parse()
-            .map_err(|_| Refusal::invalid("must be an object with a `type` field").named(path.to_owned()))?;
+        let mut fields: Fields = json.parse().map_err(|_| {
+            Refusal::invalid("must be an object with a `type` field").named(path.to_owned())
+        })?;
         // Python clients send `None` for the fields that they leave out.
-        fields
-            .retain(|name, value| name != "seq" && (form_of(name).is_none() || value.as_bytes() != b"null"));
-        let kind = fields.remove("type").and_then(|kind| PartKind::parse(&kind.parse::<String>().ok()?));
+        fields.retain(|name, value| {
+            name != "seq" && (form_of(name).is_none() || value.as_bytes() != b"null")
+        });
+        let kind = fields
+            .remove("type")
+            .and_then(|kind| PartKind::parse(&kind.parse::<String>().ok()?));
         let kind = kind.filter(|kind| kinds.contains(kind)).ok_or_else(|| {
             let names: Vec<&str> = kinds.iter().map(|kind| kind.as_str()).collect();
             invalid("type", format!("must be one of {}", names.join(", ")))
         })?;
         for (name, value) in &fields {
             if let Some((first_bytes, form)) = form_of(name)
-                && !value.as_bytes().first().is_some_and(|first| first_bytes.contains(first))
+                && !value
+                    .as_bytes()
+                    .first()
+                    .is_some_and(|first| first_bytes.contains(first))
             {
                 return Err(invalid(name, format!("must be {form}")));
             }
         }
-        if let Some(name) = kind.required_fields().iter().find(|name| !fields.contains_key(**name)) {
+        if let Some(name) = kind
+            .required_fields()
+            .iter()
+            .find(|name| !fields.contains_key(**name))
+        {
             return Err(invalid(name, "is missing".into()));
         }
-        let text = kind.text_field().and_then(|name| fields.remove(name)?.parse().ok());
-        let part = Self { kind, text, seq: None, fields };
+        let text = kind
+            .text_field()
+            .and_then(|name| fields.remove(name)?.parse().ok());
+        let part = Self {
+            kind,
+            text,
+            seq: None,
+            fields,
+        };
         if kind == PartKind::ToolResult
             && part.get("output").or(part.get("error")).is_none()
             && !part.is("denied")
@@ -217,7 +251,8 @@ impl Part {
     /// Whether a field is `true`.
     #[must_use]
     pub fn is(&self, field: &str) -> bool {
-        self.get(field).is_some_and(|value| value.as_bytes() == b"true")
+        self.get(field)
+            .is_some_and(|value| value.as_bytes() == b"true")
     }
 
     /// The field `text`, or a call's `arguments`; empty without one.
@@ -240,20 +275,26 @@ impl Part {
     /// An answer to a descendant does not, since it may come in the middle of anything.
     #[must_use]
     pub fn ends_step(&self) -> bool {
-        let is_plain_answer =
-            self.get("task_id").is_none() && (self.get("ends_step").is_none() || self.is("ends_step"));
+        let is_plain_answer = self.get("task_id").is_none()
+            && (self.get("ends_step").is_none() || self.is("ends_step"));
         self.kind == PartKind::Step || self.kind == PartKind::Answer && is_plain_answer
     }
 
     /// Whether one chunk could carry both this delta and the next.
     #[must_use]
     pub fn is_continued_by(&self, next: &Self) -> bool {
-        let has_deltas = matches!(self.kind, PartKind::Text | PartKind::Reasoning | PartKind::ToolCall);
+        let has_deltas = matches!(
+            self.kind,
+            PartKind::Text | PartKind::Reasoning | PartKind::ToolCall
+        );
         has_deltas && self.kind == next.kind && self.fields == next.fields && !self.is("done")
     }
 
     pub(super) fn savepoint(&self) -> Savepoint {
-        Savepoint { text_bytes: self.text.as_ref().map(String::len), fields: self.fields.clone() }
+        Savepoint {
+            text_bytes: self.text.as_ref().map(String::len),
+            fields: self.fields.clone(),
+        }
     }
 
     pub(super) fn roll_back(&mut self, Savepoint { text_bytes, fields }: Savepoint) {
@@ -278,8 +319,10 @@ impl Part {
 
 /// Sets a field. Objects are merged this many levels deep.
 fn merge_field(fields: &mut Fields, name: String, value: Json, levels: u8) {
-    let objects =
-        fields.get(&name).filter(|_| levels > 0).map(|old| (old.parse::<Fields>(), value.parse::<Fields>()));
+    let objects = fields
+        .get(&name)
+        .filter(|_| levels > 0)
+        .map(|old| (old.parse::<Fields>(), value.parse::<Fields>()));
     let Some((Ok(mut merged), Ok(later))) = objects else {
         fields.insert(name, value);
         return;
@@ -296,9 +339,16 @@ impl<'de> Deserialize<'de> for Part {
         let mut fields = Fields::deserialize(deserializer)?;
         let kind: Option<PartKind> = fields.remove("type").and_then(|kind| kind.parse().ok());
         let kind = kind.ok_or_else(|| serde::de::Error::missing_field("type"))?;
-        let text = kind.text_field().and_then(|name| fields.remove(name)?.parse().ok());
+        let text = kind
+            .text_field()
+            .and_then(|name| fields.remove(name)?.parse().ok());
         let seq = fields.remove("seq").and_then(|seq| seq.parse().ok());
-        Ok(Self { kind, text, seq, fields })
+        Ok(Self {
+            kind,
+            text,
+            seq,
+            fields,
+        })
     }
 }
 
@@ -307,7 +357,9 @@ impl Serialize for Part {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("type", &self.kind)?;
-        self.fields.iter().try_for_each(|(name, value)| map.serialize_entry(name, value))?;
+        self.fields
+            .iter()
+            .try_for_each(|(name, value)| map.serialize_entry(name, value))?;
         if let Some((name, text)) = self.kind.text_field().zip(self.text.as_ref()) {
             map.serialize_entry(name, text)?;
         }

@@ -34,7 +34,9 @@ impl HighSurrogate {
     #[must_use]
     pub fn split_from(bytes: &[u8]) -> Option<(&[u8], Self)> {
         match bytes {
-            [before @ .., 0xED, second @ 0xA0..=0xAF, third] => Some((before, Self(unit(*second, *third)))),
+            [before @ .., 0xED, second @ 0xA0..=0xAF, third] => {
+                Some((before, Self(unit(*second, *third))))
+            }
             _ => None,
         }
     }
@@ -79,7 +81,10 @@ impl Halves {
 
 impl From<String> for Piece {
     fn from(text: String) -> Self {
-        Self { text, ..Self::default() }
+        Self {
+            text,
+            ..Self::default()
+        }
     }
 }
 
@@ -93,7 +98,10 @@ impl Piece {
             Some((text, half)) => (text, Some(half)),
             None => (rest, None),
         };
-        Self { text: replace_surrogates(text), halves: Halves { begins, ends } }
+        Self {
+            text: replace_surrogates(text),
+            halves: Halves { begins, ends },
+        }
     }
 
     /// Whether the piece has neither text nor a surrogate.
@@ -112,15 +120,21 @@ impl Piece {
     /// piece's trailing surrogate.
     #[must_use]
     pub fn behind(self, before: Option<HighSurrogate>) -> (String, Option<HighSurrogate>) {
-        let Self { text, halves: Halves { begins, ends } } = self;
+        let Self {
+            text,
+            halves: Halves { begins, ends },
+        } = self;
         let met = match (before, begins) {
             (None, None) => return (text, ends),
-            (Some(HighSurrogate(first)), Some(second)) => {
-                char::decode_utf16([first, second]).next().and_then(Result::ok)
-            }
+            (Some(HighSurrogate(first)), Some(second)) => char::decode_utf16([first, second])
+                .next()
+                .and_then(Result::ok),
             _ => None,
         };
-        (format!("{}{text}", met.unwrap_or(char::REPLACEMENT_CHARACTER)), ends)
+        (
+            format!("{}{text}", met.unwrap_or(char::REPLACEMENT_CHARACTER)),
+            ends,
+        )
     }
 }
 
@@ -163,35 +177,57 @@ mod tests {
     }
 
     fn piece(json: &str) -> Piece {
-        serde_json::from_str::<TextField>(&format!("{{\"text\":{json}}}")).unwrap().text.unwrap()
+        serde_json::from_str::<TextField>(&format!("{{\"text\":{json}}}"))
+            .unwrap()
+            .text
+            .unwrap()
     }
 
     /// The text of pieces one after another, and the half that is left.
     fn joined(pieces: &[&str]) -> (String, Option<HighSurrogate>) {
-        pieces.iter().fold((String::new(), None), |(text, before), json| {
-            let (more, ends) = piece(json).behind(before);
-            (text + &more, ends)
-        })
+        pieces
+            .iter()
+            .fold((String::new(), None), |(text, before), json| {
+                let (more, ends) = piece(json).behind(before);
+                (text + &more, ends)
+            })
     }
 
     #[test]
     fn halves_that_meet_are_put_together_and_others_replaced() {
         let high = HighSurrogate::read("d83d");
         for (pieces, text, left) in [
-            (&[r#""a""#, r#""\ud83d""#, r#""\ude00""#, r#""b""#][..], "a😀b", None),
+            (
+                &[r#""a""#, r#""\ud83d""#, r#""\ude00""#, r#""b""#][..],
+                "a😀b",
+                None,
+            ),
             (&[r#""a\ud83d""#, r#""\ude00b""#], "a😀b", None),
-            (&[r#""\ud83d""#, r#""\ude00\ud83d""#, r#""\ude80""#], "😀🚀", None),
+            (
+                &[r#""\ud83d""#, r#""\ude00\ud83d""#, r#""\ude80""#],
+                "😀🚀",
+                None,
+            ),
             (&[r#""\ud83d\ude00""#], "😀", None),
             (&[r#""\ude00""#, r#""\ud83d""#], "\u{FFFD}", high),
             (&[r#""\ud83d""#, r#""\ud83d""#], "\u{FFFD}", high),
             (&[r#""\ud83d""#, r#""x""#], "\u{FFFD}x", None),
-            (&[r#""a\ud83db""#, r#""\ude00""#], "a\u{FFFD}b\u{FFFD}", None),
+            (
+                &[r#""a\ud83db""#, r#""\ude00""#],
+                "a\u{FFFD}b\u{FFFD}",
+                None,
+            ),
             (&[r#""""#], "", None),
         ] {
             assert_eq!(joined(pieces), (text.to_owned(), left), "{pieces:?}");
         }
         assert!(piece(r#""""#).is_empty() && !piece(r#""\ud83d""#).is_empty());
-        assert!(serde_json::from_str::<TextField>(r#"{"text":null}"#).unwrap().text.is_none());
+        assert!(
+            serde_json::from_str::<TextField>(r#"{"text":null}"#)
+                .unwrap()
+                .text
+                .is_none()
+        );
         assert!(serde_json::from_str::<TextField>(r#"{"text":7}"#).is_err());
     }
 
@@ -201,7 +237,10 @@ mod tests {
             let half = HighSurrogate(unit);
             assert_eq!(HighSurrogate::read(&half.digits()), Some(half));
             let bytes = [b"a".as_slice(), &half.bytes()].concat();
-            assert_eq!(HighSurrogate::split_from(&bytes), Some((b"a".as_slice(), half)));
+            assert_eq!(
+                HighSurrogate::split_from(&bytes),
+                Some((b"a".as_slice(), half))
+            );
         }
         assert_eq!(HighSurrogate::read("de00"), None);
         assert_eq!(HighSurrogate::split_from("😀".as_bytes()), None);

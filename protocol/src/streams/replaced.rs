@@ -21,7 +21,9 @@ fn origin_of(part: &Part) -> Origin {
     struct Extra {
         a2a: Origin,
     }
-    let extra = part.get("extra").and_then(|extra| extra.parse::<Extra>().ok());
+    let extra = part
+        .get("extra")
+        .and_then(|extra| extra.parse::<Extra>().ok());
     extra.map(|extra| extra.a2a).unwrap_or_default()
 }
 
@@ -32,7 +34,9 @@ pub fn are_replaced(parts: &[Part]) -> Vec<bool> {
     // The place and the text of each artifact's last version.
     let mut artifacts: HashMap<&str, (usize, String)> = HashMap::new();
     for (place, origin) in origins.iter().enumerate() {
-        let Some(id) = origin.artifact_id.as_deref() else { continue };
+        let Some(id) = origin.artifact_id.as_deref() else {
+            continue;
+        };
         let version = artifacts.entry(id).or_default();
         if origin.replaces {
             *version = (place, String::new());
@@ -55,5 +59,7 @@ pub fn are_replaced(parts: &[Part]) -> Vec<bool> {
 /// Removes the replaced parts, and returns them.
 pub fn take_replaced(parts: &mut Vec<Part>) -> Vec<Part> {
     let mut replaced = are_replaced(parts).into_iter();
-    parts.extract_if(.., |_| replaced.next() == Some(true)).collect()
+    parts
+        .extract_if(.., |_| replaced.next() == Some(true))
+        .collect()
 }

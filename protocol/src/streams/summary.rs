@@ -34,13 +34,20 @@ impl Summary {
         self.last_seq = chunk.seq;
         // Neither a lost chunk's attempt nor its key is known, so these two take the highest that was seen.
         self.attempt = self.attempt.max(header.attempt);
-        self.server_parts = self.server_parts.max(ServerPart::number_of(chunk).unwrap_or(0));
+        self.server_parts = self
+            .server_parts
+            .max(ServerPart::number_of(chunk).unwrap_or(0));
         self.output_bytes += output_bytes(chunk);
     }
 }
 
 pub(super) fn output_bytes(chunk: &Chunk) -> usize {
-    chunk.body.as_bytes().len().saturating_sub(ENVELOPE_BYTES).max(1)
+    chunk
+        .body
+        .as_bytes()
+        .len()
+        .saturating_sub(ENVELOPE_BYTES)
+        .max(1)
 }
 
 /// Whether a restart keeps all up to this chunk. The server's parts that directly follow a step belong to no unfinished one.
@@ -54,5 +61,9 @@ pub(super) fn ends_step(chunk: &Chunk, kind: PartKind) -> bool {
         part: Part,
     }
     kind == PartKind::Step
-        || kind == PartKind::Answer && chunk.body.parse().is_ok_and(|Body { part }| part.ends_step())
+        || kind == PartKind::Answer
+            && chunk
+                .body
+                .parse()
+                .is_ok_and(|Body { part }| part.ends_step())
 }

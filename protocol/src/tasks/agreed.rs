@@ -25,9 +25,14 @@ pub fn agreed_capability(terms: &Json) -> Option<String> {
 impl TaskRequest {
     /// An agreement that names no capability may be from a time when its provider had only a cheaper one.
     pub fn check_discount(&self, agreement: &Document, handlers: &Handlers) -> Result<(), Refusal> {
-        let is_discount =
-            handlers.terms(&self.capability).price.is_some_and(|price| agreement.amount < price);
-        if is_discount && handlers.only_priced().is_none() && agreed_capability(&agreement.terms).is_none() {
+        let is_discount = handlers
+            .terms(&self.capability)
+            .price
+            .is_some_and(|price| agreement.amount < price);
+        if is_discount
+            && handlers.only_priced().is_none()
+            && agreed_capability(&agreement.terms).is_none()
+        {
             return Err(misfit(
                 "agreement_id",
                 "the agreed amount is below this capability's price. A lower price applies only if the \
@@ -46,18 +51,34 @@ impl TaskRequest {
                 "the agreement was negotiated for an existing task, and cannot pay for a new task",
             );
         }
-        if *self.provider_agent_id.get_or_insert(agreement.provider_agent_id) != agreement.provider_agent_id {
-            return invalid("provider_agent_id", "must be the provider that signed the agreement");
+        if *self
+            .provider_agent_id
+            .get_or_insert(agreement.provider_agent_id)
+            != agreement.provider_agent_id
+        {
+            return invalid(
+                "provider_agent_id",
+                "must be the provider that signed the agreement",
+            );
         }
         if *self.price.get_or_insert(agreement.amount) != agreement.amount {
-            let refusal = Refusal::field(ErrorCode::AmountMismatch, "price", "must equal the agreed amount");
+            let refusal = Refusal::field(
+                ErrorCode::AmountMismatch,
+                "price",
+                "must equal the agreed amount",
+            );
             return Err(refusal.with("expected", &agreement.amount));
         }
-        let Some(capability) = agreed_capability(&agreement.terms) else { return Ok(()) };
+        let Some(capability) = agreed_capability(&agreement.terms) else {
+            return Ok(());
+        };
         if self.capability.is_empty() {
             self.capability = capability;
         } else if normalized(&self.capability) != normalized(&capability) {
-            return invalid("capability", "must match the capability in the agreement's terms");
+            return invalid(
+                "capability",
+                "must match the capability in the agreement's terms",
+            );
         }
         Ok(())
     }

@@ -73,7 +73,9 @@ impl Action {
         let question = task.questions().find(|open| open.id == answer.question);
         if let (Some(question), Some(value)) = (question, answer.value.as_mut()) {
             let message = "must be true or false for an approval. For other questions, it must match the question's schema";
-            *value = question.fitted(value).ok_or_else(|| invalid("value", message))?;
+            *value = question
+                .fitted(value)
+                .ok_or_else(|| invalid("value", message))?;
         }
         Ok(AnswersRequest::new(vec![answer]))
     }
@@ -88,7 +90,10 @@ impl BulkRequest {
         let action = self.action()?;
         self.check_filled()?;
         let mut selection = self.selection(now)?;
-        let capability = self.capability.iter().map(|name| (CAPABILITY.to_owned(), name.clone()));
+        let capability = self
+            .capability
+            .iter()
+            .map(|name| (CAPABILITY.to_owned(), name.clone()));
         if self.capability.is_some() && selection.tags.iter().any(|(name, _)| name == CAPABILITY) {
             return Err(invalid(
                 "capability",
@@ -108,12 +113,16 @@ impl BulkRequest {
     /// The status to look for; `None` for both of an open task.
     #[must_use]
     pub fn status(&self) -> Option<TaskStatus> {
-        self.status.or((self.action == ActionName::Retry).then_some(TaskStatus::Failed))
+        self.status
+            .or((self.action == ActionName::Retry).then_some(TaskStatus::Failed))
     }
 
     /// A blank filter, as from a variable that was not set, would select more tasks than were meant.
     fn check_filled(&self) -> Result<(), Refusal> {
-        let tags = self.tags.as_ref().map(|tags| tags.as_str().trim_matches(['"', '{', '}', ' ']));
+        let tags = self
+            .tags
+            .as_ref()
+            .map(|tags| tags.as_str().trim_matches(['"', '{', '}', ' ']));
         let filters = [
             ("tags", tags),
             ("capability", self.capability.as_deref()),
@@ -123,13 +132,22 @@ impl BulkRequest {
             ("created_after", self.created_after.as_deref()),
             ("created_before", self.created_before.as_deref()),
         ];
-        let blank = filters.into_iter().find(|(_, text)| text.is_some_and(|text| text.trim().is_empty()));
-        blank.map_or(Ok(()), |(field, _)| Err(invalid(field, "is empty. Provide a value, or omit the field")))
+        let blank = filters
+            .into_iter()
+            .find(|(_, text)| text.is_some_and(|text| text.trim().is_empty()));
+        blank.map_or(Ok(()), |(field, _)| {
+            Err(invalid(
+                field,
+                "is empty. Provide a value, or omit the field",
+            ))
+        })
     }
 
     fn action(&self) -> Result<Action, Refusal> {
         let is_retry = self.action == ActionName::Retry;
-        if self.status.is_some_and(|status| status == TaskStatus::Completed || status.is_final() != is_retry)
+        if self
+            .status
+            .is_some_and(|status| status == TaskStatus::Completed || status.is_final() != is_retry)
         {
             let message = if is_retry {
                 "only failed or cancelled tasks can be retried. Set this filter to \"failed\" or \"cancelled\""
@@ -141,22 +159,28 @@ impl BulkRequest {
         match (self.action, self.question.clone(), self.value.clone()) {
             (ActionName::Retry, None, None) => Ok(Action::Retry),
             (ActionName::Cancel, None, None) => Ok(Action::Cancel),
-            (ActionName::Retry | ActionName::Cancel, ..) => {
-                Err(invalid("action", "must be \"answer\" when `question` or `value` is set"))
-            }
+            (ActionName::Retry | ActionName::Cancel, ..) => Err(invalid(
+                "action",
+                "must be \"answer\" when `question` or `value` is set",
+            )),
             (ActionName::Answer, None, _) => Err(invalid(
                 "question",
                 "is missing. Set the `question` field to the id of the question to answer",
             )),
             (ActionName::Answer, _, None) => Err(invalid("value", "is missing")),
-            (ActionName::Answer, Some(question), value) => {
-                Ok(Action::Answer(Box::new(Answer { question, value, ..Answer::default() })))
-            }
+            (ActionName::Answer, Some(question), value) => Ok(Action::Answer(Box::new(Answer {
+                question,
+                value,
+                ..Answer::default()
+            }))),
         }
     }
 
     fn selection(&self, now: Timestamp) -> Result<Selection, Refusal> {
-        let tags = self.tags.as_ref().map(|tags| tags.parse().unwrap_or_else(|_| tags.as_str().to_owned()));
+        let tags = self
+            .tags
+            .as_ref()
+            .map(|tags| tags.parse().unwrap_or_else(|_| tags.as_str().to_owned()));
         let typed = TypedSelection {
             tags: tags.as_deref(),
             error_type: self.error_type.as_deref(),
@@ -194,7 +218,11 @@ mod tests {
 
     #[test]
     fn a_request_that_may_mean_something_else_is_refused() {
-        let read = |text| serde_json::from_str::<BulkRequest>(text).unwrap().read(Timestamp::default());
+        let read = |text| {
+            serde_json::from_str::<BulkRequest>(text)
+                .unwrap()
+                .read(Timestamp::default())
+        };
         for (text, field) in [
             (r#"{"action":"cancel"}"#, None),
             (r#"{"action":"retry","tags":{}}"#, Some("tags")),
@@ -210,6 +238,9 @@ mod tests {
             assert_eq!(read(text).unwrap_err().field.as_deref(), field, "{text}");
         }
         let (_, by_text) = read(r#"{"action":"cancel","tags":"org=7"}"#).unwrap();
-        assert_eq!(by_text, read(r#"{"action":"cancel","tags":{"org":7}}"#).unwrap().1);
+        assert_eq!(
+            by_text,
+            read(r#"{"action":"cancel","tags":{"org":7}}"#).unwrap().1
+        );
     }
 }

@@ -201,14 +201,23 @@ impl StreamState {
         let bytes = self.bytes.saturating_add(size as u64);
         // A seq so far away that the chunks before it do not fit: the stream could never end.
         let reach = seq.saturating_sub(self.first_seq()).saturating_add(1);
-        if bytes > bounds.bytes_max || self.chunks >= bounds.chunks_max || reach > bounds.chunks_max {
+        if bytes > bounds.bytes_max || self.chunks >= bounds.chunks_max || reach > bounds.chunks_max
+        {
             let limit = if bytes > bounds.bytes_max {
-                Limit { setting: "limits.task_channel_stream_bytes_max", value: bounds.bytes_max }
+                Limit {
+                    setting: "limits.task_channel_stream_bytes_max",
+                    value: bounds.bytes_max,
+                }
             } else {
-                Limit { setting: "limits.task_channel_chunks_max", value: bounds.chunks_max }
+                Limit {
+                    setting: "limits.task_channel_chunks_max",
+                    value: bounds.chunks_max,
+                }
             };
             let refusal = limit.refusal(ErrorCode::StreamTooLarge);
-            return Err(refusal.with("max_bytes", &bounds.bytes_max).with("max_chunks", &bounds.chunks_max));
+            return Err(refusal
+                .with("max_bytes", &bounds.bytes_max)
+                .with("max_chunks", &bounds.chunks_max));
         }
         if seq == 0 || seq == 1 && self.chunks == 0 {
             self.base = Some(seq);
@@ -261,7 +270,14 @@ impl Verifier {
     #[must_use]
     pub fn new(state: &StreamState) -> Self {
         let (missing, hash) = (Vec::new(), Sha256::new());
-        Self { next_seq: state.first_seq(), hash, size: 0, missing, missing_count: 0, ends_with_half: false }
+        Self {
+            next_seq: state.first_seq(),
+            hash,
+            size: 0,
+            missing,
+            missing_count: 0,
+            ends_with_half: false,
+        }
     }
 
     /// Adds a chunk. Call in seq order.
@@ -292,7 +308,9 @@ impl Verifier {
         }
         if self.missing_count > 0 {
             let refusal = Refusal::new(ErrorCode::MissingChunks);
-            return Err(refusal.with("seqs", &self.missing).with("count", &self.missing_count));
+            return Err(refusal
+                .with("seqs", &self.missing)
+                .with("count", &self.missing_count));
         }
         let actual = Checksum::from_bytes(self.hash.finalize().into());
         if actual == closing.checksum && self.size == closing.total_size {

@@ -31,15 +31,33 @@ impl Task {
         let amount = total.micros() - before.micros();
         // The fee is rounded once for the total, or small charges would avoid it.
         let fee = self.payment.fee_of(total).micros() - self.payment.fee_of(before).micros();
-        let escrow = Account::Escrow { task: self.id, holder: self.client };
-        let moves = [(escrow, -amount), (Account::Agent(self.provider), amount - fee), (Account::Fees, fee)];
-        Some(of_task(EntryKind::EscrowRelease, self.id, &format!("charge:{}", total.micros()), at, &moves))
+        let escrow = Account::Escrow {
+            task: self.id,
+            holder: self.client,
+        };
+        let moves = [
+            (escrow, -amount),
+            (Account::Agent(self.provider), amount - fee),
+            (Account::Fees, fee),
+        ];
+        Some(of_task(
+            EntryKind::EscrowRelease,
+            self.id,
+            &format!("charge:{}", total.micros()),
+            at,
+            &moves,
+        ))
     }
 
     /// Lowers a new task's maximum by what the tasks that it continues have paid.
     pub fn deduct_charges_of(&mut self, old: &Self) {
-        let own = self.queue.as_mut().and_then(|record| record.charges.as_mut());
-        let Some(((own, old), up_to)) = own.zip(old.charges()).zip(self.payment.price) else { return };
+        let own = self
+            .queue
+            .as_mut()
+            .and_then(|record| record.charges.as_mut());
+        let Some(((own, old), up_to)) = own.zip(old.charges()).zip(self.payment.price) else {
+            return;
+        };
         own.earlier = old.earlier.saturating_add(old.charged).min(up_to);
         let rest = up_to.saturating_sub(own.earlier);
         self.payment.fee = self.payment.fee_of(rest);

@@ -56,19 +56,32 @@ impl ChunkRequest {
     /// # Errors
     /// `unauthorized`; `invalid_payload` when it names none at all.
     pub fn task(&self) -> Result<TaskId, Refusal> {
-        if self.task_id.as_ref().is_none_or(|id| ["null", "\"\""].contains(&id.as_str())) {
+        if self
+            .task_id
+            .as_ref()
+            .is_none_or(|id| ["null", "\"\""].contains(&id.as_str()))
+        {
             let message = "is missing. Specify the id of the task that the chunk belongs to";
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "task_id", message));
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "task_id",
+                message,
+            ));
         }
         let text: Option<String> = self.task_id.as_ref().and_then(|id| id.parse().ok());
-        text.and_then(|id| id.parse().ok()).ok_or_else(|| ErrorCode::Unauthorized.into())
+        text.and_then(|id| id.parse().ok())
+            .ok_or_else(|| ErrorCode::Unauthorized.into())
     }
 
     /// Checks the fields. A key from elsewhere (the `Idempotency-Key` header) stands in for a missing one.
     ///
     /// # Errors
     /// `invalid_content`, `invalid_kind`, or `invalid_payload` with the field.
-    pub fn into_chunk(self, header_key: Option<&str>, limits: &Limits) -> Result<NewChunk, Refusal> {
+    pub fn into_chunk(
+        self,
+        header_key: Option<&str>,
+        limits: &Limits,
+    ) -> Result<NewChunk, Refusal> {
         let limit = limit!(limits, chunk_content_bytes_max);
         let invalid = || {
             Refusal::field(
@@ -78,22 +91,45 @@ impl ChunkRequest {
             )
             .at(&limit)
         };
-        let content = self.content.or_else(|| self.part.as_ref().map(|_| Piece::default()));
-        let mut content = content.filter(|piece| piece.text.len() <= limit.value).ok_or_else(invalid)?;
+        let content = self
+            .content
+            .or_else(|| self.part.as_ref().map(|_| Piece::default()));
+        let mut content = content
+            .filter(|piece| piece.text.len() <= limit.value)
+            .ok_or_else(invalid)?;
         let steps = StepWrites::read(self.records, self.logs, limits)?;
         let part = read_part(self.part, self.checkpoint, steps, &mut content, limits)?;
         let kind = match self.kind {
             None => ChunkKind::default(),
-            Some(kind) => kind.parse::<Option<ChunkKind>>().map(Option::unwrap_or_default).map_err(|_| {
-                Refusal::field(ErrorCode::InvalidKind, "kind", "must be \"chat\" or \"artifact\"")
-            })?,
+            Some(kind) => kind
+                .parse::<Option<ChunkKind>>()
+                .map(Option::unwrap_or_default)
+                .map_err(|_| {
+                    Refusal::field(
+                        ErrorCode::InvalidKind,
+                        "kind",
+                        "must be \"chat\" or \"artifact\"",
+                    )
+                })?,
         };
         let metadata = self.metadata.unwrap_or_else(Json::empty_object);
-        check_document(&metadata, "metadata", limit!(limits, chunk_metadata_bytes_max))?;
+        check_document(
+            &metadata,
+            "metadata",
+            limit!(limits, chunk_metadata_bytes_max),
+        )?;
         if !metadata.as_bytes().starts_with(b"{") {
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "metadata", "must be an object"));
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "metadata",
+                "must be an object",
+            ));
         }
-        let key = self.idempotency_key.as_ref().map(|key| key.0.as_str()).or(header_key);
+        let key = self
+            .idempotency_key
+            .as_ref()
+            .map(|key| key.0.as_str())
+            .or(header_key);
         Ok(NewChunk {
             content,
             kind,
@@ -113,17 +149,28 @@ fn read_part(
     content: &mut Piece,
     limits: &Limits,
 ) -> Result<Option<Box<ChunkPart>>, Refusal> {
-    sent.iter().try_for_each(|sent| check_document(sent, "part", limit!(limits, task_document_bytes_max)))?;
-    let part = sent.map(|sent| Part::read(&sent, "part", PartKind::OF_WORKERS)).transpose()?;
-    let of_step = checkpoint.as_ref().map(|_| "checkpoint").or(steps.as_ref().map(|_| "records"));
-    if let Some(field) = of_step.filter(|_| part.as_ref().is_none_or(|part| part.kind != PartKind::Step)) {
+    sent.iter().try_for_each(|sent| {
+        check_document(sent, "part", limit!(limits, task_document_bytes_max))
+    })?;
+    let part = sent
+        .map(|sent| Part::read(&sent, "part", PartKind::OF_WORKERS))
+        .transpose()?;
+    let of_step = checkpoint
+        .as_ref()
+        .map(|_| "checkpoint")
+        .or(steps.as_ref().map(|_| "records"));
+    if let Some(field) =
+        of_step.filter(|_| part.as_ref().is_none_or(|part| part.kind != PartKind::Step))
+    {
         return Err(Refusal::field(
             ErrorCode::InvalidPayload,
             field,
             "is allowed only when `part.type` is \"step\"",
         ));
     }
-    let Some(mut part) = part else { return Ok(None) };
+    let Some(mut part) = part else {
+        return Ok(None);
+    };
     if part.kind != PartKind::Text && !content.is_empty() {
         return Err(Refusal::field(
             ErrorCode::InvalidContent,
@@ -142,8 +189,14 @@ fn read_part(
         }
         _ => {}
     }
-    let checkpoint = checkpoint.map(|sent| NewCheckpoint::read(sent, limits)).transpose()?;
-    Ok(Some(Box::new(ChunkPart { part: Json::of(&part), checkpoint, steps })))
+    let checkpoint = checkpoint
+        .map(|sent| NewCheckpoint::read(sent, limits))
+        .transpose()?;
+    Ok(Some(Box::new(ChunkPart {
+        part: Json::of(&part),
+        checkpoint,
+        steps,
+    })))
 }
 
 fn check_key(key: &str, limits: &Limits) -> Result<SmolStr, Refusal> {
@@ -153,10 +206,14 @@ fn check_key(key: &str, limits: &Limits) -> Result<SmolStr, Refusal> {
     if fits {
         return Ok(key.into());
     }
-    let message =
-        format!("must have 1 to {} bytes without control characters", limits.idempotency_key_bytes_max);
-    Err(Refusal::field(ErrorCode::InvalidPayload, "idempotency_key", message)
-        .at(&limit!(limits, idempotency_key_bytes_max)))
+    let message = format!(
+        "must have 1 to {} bytes without control characters",
+        limits.idempotency_key_bytes_max
+    );
+    Err(
+        Refusal::field(ErrorCode::InvalidPayload, "idempotency_key", message)
+            .at(&limit!(limits, idempotency_key_bytes_max)),
+    )
 }
 
 #[cfg(test)]
@@ -164,19 +221,31 @@ mod tests {
     use super::*;
 
     fn chunk(json: &str) -> Result<NewChunk, ErrorCode> {
-        let request: ChunkRequest = serde_json::from_str(json).map_err(|_| ErrorCode::MalformedRequest)?;
-        request.into_chunk(Some("header"), &Limits::default()).map_err(|refusal| refusal.code)
+        let request: ChunkRequest =
+            serde_json::from_str(json).map_err(|_| ErrorCode::MalformedRequest)?;
+        request
+            .into_chunk(Some("header"), &Limits::default())
+            .map_err(|refusal| refusal.code)
     }
 
     #[test]
     fn chunks_are_checked_alike_on_every_path() {
         let good = chunk(r#"{"content":"a\ud800b","kind":"chat","metadata":{"n":1}}"#).unwrap();
-        assert_eq!((good.content, good.kind), ("a\u{FFFD}b".to_owned().into(), ChunkKind::Chat));
+        assert_eq!(
+            (good.content, good.kind),
+            ("a\u{FFFD}b".to_owned().into(), ChunkKind::Chat)
+        );
         assert!(chunk(r#"{"content":""}"#).unwrap().content.is_empty());
         assert_eq!(good.idempotency_key.as_deref(), Some("header"));
-        assert_eq!(chunk(r#"{"content":"a","kind":null}"#).unwrap().kind, ChunkKind::Artifact);
         assert_eq!(
-            chunk(r#"{"content":"a","idempotency_key":"k"}"#).unwrap().idempotency_key.as_deref(),
+            chunk(r#"{"content":"a","kind":null}"#).unwrap().kind,
+            ChunkKind::Artifact
+        );
+        assert_eq!(
+            chunk(r#"{"content":"a","idempotency_key":"k"}"#)
+                .unwrap()
+                .idempotency_key
+                .as_deref(),
             Some("k")
         );
         let long = format!("{{\"content\":\"{}\"}}", "é".repeat(32 * 1024 + 1));
@@ -185,8 +254,14 @@ mod tests {
             (long.as_str(), ErrorCode::InvalidContent),
             (r#"{"content":"a","kind":"video"}"#, ErrorCode::InvalidKind),
             (r#"{"content":"a","kind":7}"#, ErrorCode::InvalidKind),
-            (r#"{"content":"a","metadata":[]}"#, ErrorCode::InvalidPayload),
-            (r#"{"content":"a","idempotency_key":""}"#, ErrorCode::InvalidPayload),
+            (
+                r#"{"content":"a","metadata":[]}"#,
+                ErrorCode::InvalidPayload,
+            ),
+            (
+                r#"{"content":"a","idempotency_key":""}"#,
+                ErrorCode::InvalidPayload,
+            ),
             (r#"{"content":7}"#, ErrorCode::MalformedRequest),
         ] {
             assert_eq!(chunk(json).unwrap_err(), code, "{json}");

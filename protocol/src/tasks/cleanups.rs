@@ -81,12 +81,18 @@ impl DeferRequest {
                  task",
             ));
         }
-        let request =
-            TaskRequest { capability: self.capability, input: self.input, ..TaskRequest::default() };
+        let request = TaskRequest {
+            capability: self.capability,
+            input: self.input,
+            ..TaskRequest::default()
+        };
         request.check(limits)?;
         let (capability, input) = (request.capability, request.input.unwrap_or_else(Json::null));
         if input.as_bytes().len() > INPUT_BYTES_MAX {
-            return Err(misfit("input", format!("must have at most {INPUT_BYTES_MAX} bytes of JSON")));
+            return Err(misfit(
+                "input",
+                format!("must have at most {INPUT_BYTES_MAX} bytes of JSON"),
+            ));
         }
         if worker.owner.is_none() && !has(&worker.capabilities, &capability) {
             return Err(misfit(
@@ -95,7 +101,10 @@ impl DeferRequest {
                  capabilities",
             ));
         }
-        let (step, when) = (id_of(&[self.step.as_bytes()]), self.when.unwrap_or_default());
+        let (step, when) = (
+            id_of(&[self.step.as_bytes()]),
+            self.when.unwrap_or_default(),
+        );
         // A step that runs again with another input has acquired another resource, which needs its own cleanup.
         let id = id_of(&[
             &owner_of_client(worker.id, worker.owner),
@@ -104,7 +113,14 @@ impl DeferRequest {
             when.as_str().as_bytes(),
             &fingerprint(&input).to_be_bytes(),
         ]);
-        Ok(Cleanup { id, step, agent: worker.id, capability, input, when })
+        Ok(Cleanup {
+            id,
+            step,
+            agent: worker.id,
+            capability,
+            input,
+            when,
+        })
     }
 }
 
@@ -153,7 +169,11 @@ pub enum CleanupChange {
     /// Also restores the same cleanup if it was withdrawn.
     Defer(Cleanup),
     /// Has no effect on a cleanup of another owner, whose resource would otherwise leak.
-    Withdraw { id: CleanupId, step: [u8; 16], owner: [u8; 16] },
+    Withdraw {
+        id: CleanupId,
+        step: [u8; 16],
+        owner: [u8; 16],
+    },
 }
 
 /// What a task has stored, as far as it decides whether a change is allowed.
@@ -178,12 +198,18 @@ impl CleanupChange {
     /// About the bytes that it adds to the store.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        if let Self::Defer(cleanup) = self { FIXED_BYTES + cleanup.input.as_bytes().len() } else { 0 }
+        if let Self::Defer(cleanup) = self {
+            FIXED_BYTES + cleanup.input.as_bytes().len()
+        } else {
+            0
+        }
     }
 
     pub fn check(&self, stored: CleanupTotals) -> Result<(), Refusal> {
         let limit = match self {
-            Self::Defer(_) if stored.pending >= PENDING_MAX => format!("{PENDING_MAX} pending cleanups"),
+            Self::Defer(_) if stored.pending >= PENDING_MAX => {
+                format!("{PENDING_MAX} pending cleanups")
+            }
             _ if stored.is_known => return Ok(()),
             Self::Withdraw { .. } => return Err(unknown_cleanup()),
             Self::Defer(_) if stored.bytes + self.bytes() > TOTAL_BYTES_MAX => {
@@ -191,7 +217,10 @@ impl CleanupChange {
             }
             Self::Defer(_) => return Ok(()),
         };
-        Err(Refusal::saying(ErrorCode::LimitReached, format!("a task can have at most {limit}")))
+        Err(Refusal::saying(
+            ErrorCode::LimitReached,
+            format!("a task can have at most {limit}"),
+        ))
     }
 }
 
@@ -221,7 +250,9 @@ pub struct CleanupView {
 
 /// Refuses a retry that would continue at the failed step, and so rely on something that a cleanup has released.
 pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
-    let Some(cleanup) = cleanups.iter().find(|cleanup| cleanup.task_id.is_some()) else { return Ok(()) };
+    let Some(cleanup) = cleanups.iter().find(|cleanup| cleanup.task_id.is_some()) else {
+        return Ok(());
+    };
     let message = format!(
         "is required for this retry, because the cleanup '{}' may have undone some of the original task's \
          steps. Set the retry's `from` field to the earliest step that must run again",
@@ -240,7 +271,11 @@ pub fn tasks_for(
     pending: Vec<(Cleanup, Option<UserId>)>,
     now: Timestamp,
 ) -> Vec<(CleanupId, Task)> {
-    let mut worker = ended.queue.as_ref().and_then(|record| record.last_worker()).map(LastWorker::inherited);
+    let mut worker = ended
+        .queue
+        .as_ref()
+        .and_then(|record| record.last_worker())
+        .map(LastWorker::inherited);
     if let Some(worker) = &mut worker {
         worker.sticky_ms.get_or_insert(STICKY_MS_DEFAULT);
     }
@@ -253,9 +288,14 @@ pub fn tasks_for(
         let entropy = id_of(&[ended.id.as_bytes(), &cleanup.id]);
         let id = TaskId::new(now, entropy.first_chunk().copied().unwrap_or_default());
         let next = newest.insert(owner_of_client(cleanup.agent, owner), id);
-        let mut record = QueueRecord::named(cleanup.agent, now, Some(now.plus_ms(DEADLINE_MS_DEFAULT)));
-        record.cleanup_of =
-            Some(Box::new(CleanupOf { task_id: ended.id, status: ended.status, next, document: None }));
+        let mut record =
+            QueueRecord::named(cleanup.agent, now, Some(now.plus_ms(DEADLINE_MS_DEFAULT)));
+        record.cleanup_of = Some(Box::new(CleanupOf {
+            task_id: ended.id,
+            status: ended.status,
+            next,
+            document: None,
+        }));
         record.named_worker.clone_from(&worker);
         if let Some(owner) = owner {
             record.terms.audience = QueueAudience::Owner(owner);
@@ -269,7 +309,10 @@ pub fn tasks_for(
         };
         tasks.push((
             cleanup.id,
-            Task { queue: Some(record), ..request.into_task(id, cleanup.agent, owner, now) },
+            Task {
+                queue: Some(record),
+                ..request.into_task(id, cleanup.agent, owner, now)
+            },
         ));
     }
     tasks

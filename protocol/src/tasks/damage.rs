@@ -17,7 +17,10 @@ pub const LOST_TAGS: &str = " store_damaged";
 #[must_use]
 pub fn ending() -> Ending {
     let document = Json::from_trusted_bytes(SUBSTITUTE.trim_start().into());
-    Ending { status: TaskStatus::Cancelled, document }
+    Ending {
+        status: TaskStatus::Cancelled,
+        document,
+    }
 }
 
 #[must_use]
@@ -36,14 +39,25 @@ pub fn in_task(task: &Task) -> bool {
 /// Whether the task is open, and has lost one of its own documents or this checkpoint.
 #[must_use]
 pub fn stops(task: &Task, checkpoint: Option<&Checkpoint>) -> bool {
-    !task.status.is_final() && (in_task(task) || checkpoint.is_some_and(|saved| is_lost(&saved.state)))
+    !task.status.is_final()
+        && (in_task(task) || checkpoint.is_some_and(|saved| is_lost(&saved.state)))
 }
 
 #[must_use]
 pub fn in_records(page: &RecordPage) -> bool {
-    page.records.iter().any(|ClaimedRecord { record, outcome, .. }| {
-        let documents =
-            [&record.error, &record.marks, &record.state, &record.output, &record.result, outcome];
-        documents.into_iter().flatten().any(is_lost)
-    })
+    page.records.iter().any(
+        |ClaimedRecord {
+             record, outcome, ..
+         }| {
+            let documents = [
+                &record.error,
+                &record.marks,
+                &record.state,
+                &record.output,
+                &record.result,
+                outcome,
+            ];
+            documents.into_iter().flatten().any(is_lost)
+        },
+    )
 }

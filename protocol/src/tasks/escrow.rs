@@ -22,7 +22,10 @@ impl Task {
     /// agreement replaces both.
     #[must_use]
     pub fn pays_enough(&self, agent: &Agent, require_base_price: bool) -> bool {
-        let held = self.fixed_price().filter(|_| self.payment.escrow == Escrow::Held).unwrap_or_default();
+        let held = self
+            .fixed_price()
+            .filter(|_| self.payment.escrow == Escrow::Held)
+            .unwrap_or_default();
         if self.agreement().is_some() || agent.id == self.client {
             return true;
         }
@@ -47,7 +50,9 @@ impl Task {
                 "must be at least {price}, which is the agent's price for this capability. Muster takes \
                  the price from your balance and holds it in escrow"
             );
-            return Err(Refusal::field(ErrorCode::InvalidAmount, "price", message).with("expected", &price));
+            return Err(
+                Refusal::field(ErrorCode::InvalidAmount, "price", message).with("expected", &price)
+            );
         }
         let message = format!(
             "price must be at least {}, which is the agent's `base_price` (see the server setting \
@@ -77,17 +82,44 @@ impl Task {
             return (None, self.payment.escrow);
         }
         if let Some(Charges { charged, .. }) = self.charges() {
-            let rest = self.payment.price.unwrap_or_default().saturating_sub(charged).micros();
+            let rest = self
+                .payment
+                .price
+                .unwrap_or_default()
+                .saturating_sub(charged)
+                .micros();
             let moves = [
-                (Account::Escrow { task: self.id, holder: self.client }, -rest),
+                (
+                    Account::Escrow {
+                        task: self.id,
+                        holder: self.client,
+                    },
+                    -rest,
+                ),
                 (Account::Agent(self.client), rest),
             ];
-            let refund = (rest > 0).then(|| of_task(EntryKind::EscrowRefund, self.id, "settle", at, &moves));
-            return (refund, if charged > Amount::ZERO { Escrow::Released } else { Escrow::Refunded });
+            let refund =
+                (rest > 0).then(|| of_task(EntryKind::EscrowRefund, self.id, "settle", at, &moves));
+            return (
+                refund,
+                if charged > Amount::ZERO {
+                    Escrow::Released
+                } else {
+                    Escrow::Refunded
+                },
+            );
         }
         // No money moves between an agent and itself, not even a fee.
-        let ended = if self.provider == self.client { TaskStatus::Cancelled } else { ended };
-        let after = if ended == TaskStatus::Completed { Escrow::Released } else { Escrow::Refunded };
+        let ended = if self.provider == self.client {
+            TaskStatus::Cancelled
+        } else {
+            ended
+        };
+        let after = if ended == TaskStatus::Completed {
+            Escrow::Released
+        } else {
+            Escrow::Refunded
+        };
         (Some(escrow_settle(self, ended, at)), after)
     }
 }
@@ -96,10 +128,20 @@ impl Task {
 /// the same key, so a task settles only once.
 #[must_use]
 pub fn escrow_settle(task: &Task, ended: TaskStatus, at: Timestamp) -> Entry {
-    let (price, fee) = (task.payment.price.unwrap_or_default().micros(), task.payment.fee.micros());
-    let escrow = Account::Escrow { task: task.id, holder: task.client };
+    let (price, fee) = (
+        task.payment.price.unwrap_or_default().micros(),
+        task.payment.fee.micros(),
+    );
+    let escrow = Account::Escrow {
+        task: task.id,
+        holder: task.client,
+    };
     if ended == TaskStatus::Completed {
-        let moves = [(escrow, -price), (Account::Agent(task.provider), price - fee), (Account::Fees, fee)];
+        let moves = [
+            (escrow, -price),
+            (Account::Agent(task.provider), price - fee),
+            (Account::Fees, fee),
+        ];
         return of_task(EntryKind::EscrowRelease, task.id, "settle", at, &moves);
     }
     let moves = [(escrow, -price), (Account::Agent(task.client), price)];
@@ -123,17 +165,42 @@ mod tests {
         assert_eq!(payment("10", None, 0).unwrap().fee, Amount::ZERO);
         assert_eq!(payment("10", None, 500).unwrap().fee, amount("0.5"));
         assert_eq!(payment("0.000019", None, 500).unwrap().fee, Amount::ZERO);
-        assert_eq!(payment("0.00002", None, 500).unwrap().fee, amount("0.000001"));
-        assert_eq!(payment("9223372036854.775807", None, 10_000).unwrap().fee.micros(), i64::MAX);
-        assert_eq!(payment("10", Some(amount("10")), 0).unwrap().escrow, Escrow::Held);
+        assert_eq!(
+            payment("0.00002", None, 500).unwrap().fee,
+            amount("0.000001")
+        );
+        assert_eq!(
+            payment("9223372036854.775807", None, 10_000)
+                .unwrap()
+                .fee
+                .micros(),
+            i64::MAX
+        );
+        assert_eq!(
+            payment("10", Some(amount("10")), 0).unwrap().escrow,
+            Escrow::Held
+        );
         let refused = payment("10.000001", Some(amount("10")), 0).unwrap_err();
         assert_eq!(refused.code, ErrorCode::InvalidAmount);
-        assert_eq!(payment("0", None, 0).unwrap().escrow, Escrow::None, "nothing to hold");
+        assert_eq!(
+            payment("0", None, 0).unwrap().escrow,
+            Escrow::None,
+            "nothing to hold"
+        );
         assert_eq!(Payment::new(None, None, 500, true), Ok(Payment::default()));
         let held = payment("10", None, 500).unwrap();
         let earned = |escrow| Payment { escrow, ..held }.earned();
         assert_eq!(earned(Escrow::Released), Some(amount("9.5")));
-        assert_eq!([Escrow::None, Escrow::Held, Escrow::Refunded].map(earned), [None; 3], "it was not paid");
-        assert_eq!(Payment::new(Some(amount("1")), None, 0, false).unwrap().escrow, Escrow::None);
+        assert_eq!(
+            [Escrow::None, Escrow::Held, Escrow::Refunded].map(earned),
+            [None; 3],
+            "it was not paid"
+        );
+        assert_eq!(
+            Payment::new(Some(amount("1")), None, 0, false)
+                .unwrap()
+                .escrow,
+            Escrow::None
+        );
     }
 }

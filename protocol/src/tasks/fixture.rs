@@ -17,7 +17,12 @@ pub struct TaskBuilder {
 
 impl TaskBuilder {
     pub fn new(id: TaskId, client: AgentId) -> Self {
-        Self { id, client, owner: None, created_at: Timestamp::default() }
+        Self {
+            id,
+            client,
+            owner: None,
+            created_at: Timestamp::default(),
+        }
     }
 
     pub const fn owned_by(self, owner: Option<UserId>) -> Self {
@@ -42,6 +47,9 @@ impl TaskBuilder {
     /// A task with the queue terms of `request`.
     pub fn queued(self, request: &TaskRequest) -> Result<Task, Refusal> {
         let queue = QueueRecord::requested(request, self.owner, self.created_at)?;
-        Ok(Task { queue, ..self.direct(request.provider_agent_id.unwrap_or(NOBODY)) })
+        Ok(Task {
+            queue,
+            ..self.direct(request.provider_agent_id.unwrap_or(NOBODY))
+        })
     }
 }

@@ -64,7 +64,10 @@ impl HiringStatus {
     pub fn check_retry(self) -> Result<(), Refusal> {
         match self {
             Self::Failed | Self::Cancelled => Ok(()),
-            _ => Err(Refusal::wrong_status(ErrorCode::HiringNotActive, self.as_str())),
+            _ => Err(Refusal::wrong_status(
+                ErrorCode::HiringNotActive,
+                self.as_str(),
+            )),
         }
     }
 }
@@ -148,7 +151,9 @@ impl HireRequest {
     pub fn task(self, provider: AgentId, capability_default: &str) -> TaskRequest {
         TaskRequest {
             provider_agent_id: Some(provider),
-            capability: self.capability.unwrap_or_else(|| capability_default.to_owned()),
+            capability: self
+                .capability
+                .unwrap_or_else(|| capability_default.to_owned()),
             input: self.input,
             max_price: self.max_price,
             price: self.price,
@@ -180,11 +185,18 @@ mod tests {
 
     #[test]
     fn a_hiring_is_where_its_task_is() {
-        for status in [TaskStatus::Pending, TaskStatus::InProgress, TaskStatus::Completed, TaskStatus::Failed]
-        {
+        for status in [
+            TaskStatus::Pending,
+            TaskStatus::InProgress,
+            TaskStatus::Completed,
+            TaskStatus::Failed,
+        ] {
             assert_eq!(HiringStatus::from(status).task_status(), status);
         }
         assert!(HiringStatus::Failed.check_retry().is_ok());
-        assert_eq!(HiringStatus::Completed.check_retry().unwrap_err().code, ErrorCode::HiringNotActive);
+        assert_eq!(
+            HiringStatus::Completed.check_retry().unwrap_err().code,
+            ErrorCode::HiringNotActive
+        );
     }
 }

@@ -100,7 +100,9 @@ pub fn topic_of(reader: Owner) -> String {
 /// The parties to notify about a task, without duplicates.
 pub fn readers(task: &Task) -> impl Iterator<Item = Owner> {
     let provider = Some(task.provider).filter(|provider| ![task.client, NOBODY].contains(provider));
-    let agents = std::iter::once(task.client).chain(provider).map(Owner::Agent);
+    let agents = std::iter::once(task.client)
+        .chain(provider)
+        .map(Owner::Agent);
     agents.chain(task.client_owner.map(Owner::User))
 }
 
@@ -109,21 +111,27 @@ pub fn readers(task: &Task) -> impl Iterator<Item = Owner> {
 pub fn events(reader: Owner, task: &Task, change: Change, ended_by: Option<AgentId>) -> Events {
     let hiring = |event| task.hiring.map(|_| (event, About::Hiring));
     // True for a hiring that failed because no provider was available.
-    let failed_at_creation = task.ended_at.is_some_and(|ended_at| ended_at <= task.created_at);
+    let failed_at_creation = task
+        .ended_at
+        .is_some_and(|ended_at| ended_at <= task.created_at);
     let (task_event, hiring_event) = match HiringStatus::from(task.status) {
         HiringStatus::Completed => (event::TASK_COMPLETED, event::HIRING_COMPLETED),
         HiringStatus::Cancelled => (event::TASK_CANCELLED, event::HIRING_CANCELLED),
         _ => (event::TASK_FAILED, event::HIRING_FAILED),
     };
-    let is_delayed =
-        task.is_withheld() || task.queue.as_ref().is_some_and(|queue| queue.available_at > task.updated_at);
+    let is_delayed = task.is_withheld()
+        || task
+            .queue
+            .as_ref()
+            .is_some_and(|queue| queue.available_at > task.updated_at);
     let is_cancelled = task.status == TaskStatus::Cancelled;
     let told = match (change, reader) {
         // Nobody has asked for such a task, so nobody waits to hear of it.
         _ if task.trigger().is_some() => [None, None],
-        (Change::Given(_), Owner::User(_)) => {
-            [hiring(event::HIRING_CREATED), Some((event::TASK_SUBMITTED, About::Task))]
-        }
+        (Change::Given(_), Owner::User(_)) => [
+            hiring(event::HIRING_CREATED),
+            Some((event::TASK_SUBMITTED, About::Task)),
+        ],
         (Change::Given(at), Owner::Agent(agent))
             if agent == task.provider && !failed_at_creation && !is_delayed =>
         {
@@ -132,12 +140,17 @@ pub fn events(reader: Owner, task: &Task, change: Change, ended_by: Option<Agent
             [hired, Some((event::TASK_CREATED, About::Task))]
         }
         (Change::Taken(_), Owner::Agent(_)) => [Some((event::TASK_CANCELLED, About::Task)), None],
-        (Change::Ended, Owner::User(_)) => [hiring(hiring_event).or(Some((task_event, About::Task))), None],
+        (Change::Ended, Owner::User(_)) => [
+            hiring(hiring_event).or(Some((task_event, About::Task))),
+            None,
+        ],
         (Change::Ended, Owner::Agent(agent)) if is_cancelled && agent == task.provider => {
             [Some((task_event, About::Task)), hiring(hiring_event)]
         }
         (Change::Ended, Owner::Agent(agent))
-            if agent == task.client && !failed_at_creation && !(is_cancelled && ended_by == Some(agent)) =>
+            if agent == task.client
+                && !failed_at_creation
+                && !(is_cancelled && ended_by == Some(agent)) =>
         {
             [Some((task_event, About::Task)), None]
         }
@@ -178,16 +191,26 @@ pub fn notice_of(name: &str, payload: &Json) -> Option<Notice> {
     };
     let (task, change) = match payload.parse().ok()? {
         // The task was reassigned and continues with another provider.
-        Payload { task: Some(task), .. } if is_ended && !task.status.is_final() => {
-            (task.id, Change::Taken(task.updated_at))
-        }
-        Payload { task: Some(task), .. } if is_ended => (task.id, Change::Ended),
-        Payload { task: Some(task), .. } if name == event::TASK_SUBMITTED => {
-            (task.id, Change::Given(task.created_at))
-        }
-        Payload { task: Some(task), .. } => (task.id, Change::Given(task.updated_at)),
-        Payload { hiring: Some(hiring), .. } if is_ended => (hiring.task_id, Change::Ended),
-        Payload { hiring: Some(hiring), .. } => (hiring.task_id, Change::Given(hiring.updated_at)),
+        Payload {
+            task: Some(task), ..
+        } if is_ended && !task.status.is_final() => (task.id, Change::Taken(task.updated_at)),
+        Payload {
+            task: Some(task), ..
+        } if is_ended => (task.id, Change::Ended),
+        Payload {
+            task: Some(task), ..
+        } if name == event::TASK_SUBMITTED => (task.id, Change::Given(task.created_at)),
+        Payload {
+            task: Some(task), ..
+        } => (task.id, Change::Given(task.updated_at)),
+        Payload {
+            hiring: Some(hiring),
+            ..
+        } if is_ended => (hiring.task_id, Change::Ended),
+        Payload {
+            hiring: Some(hiring),
+            ..
+        } => (hiring.task_id, Change::Given(hiring.updated_at)),
         Payload { .. } => return None,
     };
     Some(Notice { task, change })
@@ -205,7 +228,10 @@ impl NoticeCursor {
     /// A cursor that covers everything up to `until`.
     #[must_use]
     pub const fn until(until: Timestamp) -> Self {
-        Self { until, notices: VecDeque::new() }
+        Self {
+            until,
+            notices: VecDeque::new(),
+        }
     }
 
     /// The time up to which every notice was received.
@@ -244,7 +270,11 @@ impl NoticeCursor {
             }
         }
         let known_until = self.until.plus_ms(-APART_MS);
-        while self.notices.front().is_some_and(|(at, _)| *at < known_until) {
+        while self
+            .notices
+            .front()
+            .is_some_and(|(at, _)| *at < known_until)
+        {
             self.notices.pop_front();
         }
     }
@@ -257,7 +287,8 @@ impl NoticeCursor {
 
     /// Whether any assignment of the task was received. `given_at` is the time of the latest.
     fn knows_of(&self, task: TaskId, given_at: Timestamp) -> bool {
-        let is_given = |notice: &Notice| notice.task == task && matches!(notice.change, Change::Given(_));
+        let is_given =
+            |notice: &Notice| notice.task == task && matches!(notice.change, Change::Given(_));
         given_at <= self.until || self.notices.iter().any(|(_, notice)| is_given(notice))
     }
 
@@ -283,9 +314,18 @@ impl NoticeCursor {
             let (id, change) = bytes.split_first_chunk::<16>()?;
             let (which, when) = change.split_first()?;
             let change = Change::from_parts(*which, i64::from_be_bytes(when.try_into().ok()?));
-            Some((at, Notice { task: TaskId::from_bytes(*id), change }))
+            Some((
+                at,
+                Notice {
+                    task: TaskId::from_bytes(*id),
+                    change,
+                },
+            ))
         });
-        Self { until, notices: notices.collect() }
+        Self {
+            until,
+            notices: notices.collect(),
+        }
     }
 }
 
@@ -311,7 +351,9 @@ impl TaskNews {
     pub fn is_new_to(&self, heard: &NoticeCursor) -> bool {
         // Skip a task that came and went before the provider learned of it.
         heard.is_news(self.notice, self.at)
-            && self.given_at.is_none_or(|given_at| heard.knows_of(self.notice.task, given_at))
+            && self
+                .given_at
+                .is_none_or(|given_at| heard.knows_of(self.notice.task, given_at))
     }
 
     /// The events to send given the task's current state; none if the change is obsolete.
@@ -326,13 +368,19 @@ impl TaskNews {
             Change::Taken(_) => !is_provider,
             Change::Ended => true,
         };
-        if is_so { events(reader, task, self.notice.change, self.ended_by) } else { Events::new() }
+        if is_so {
+            events(reader, task, self.notice.change, self.ended_by)
+        } else {
+            Events::new()
+        }
     }
 
     /// The task as shown in this notice. A former provider sees none of its successor's work.
     #[must_use]
     pub fn shown(&self, task: Task) -> Task {
-        let Change::Taken(at) = self.notice.change else { return task };
+        let Change::Taken(at) = self.notice.change else {
+            return task;
+        };
         Task {
             status: TaskStatus::Pending,
             output: None,

@@ -25,7 +25,10 @@ impl Completion {
     /// The fields that concern the queue claim.
     #[must_use]
     pub fn closing(&self) -> Closing {
-        Closing { attempt: self.attempt, ..Closing::default() }
+        Closing {
+            attempt: self.attempt,
+            ..Closing::default()
+        }
     }
 
     #[must_use]
@@ -65,7 +68,12 @@ impl Failure {
     #[must_use]
     pub const fn closing(&self) -> Closing {
         let is_exhausted = matches!(self.exhausted, Some(true));
-        Closing { attempt: self.attempt, retry: self.retry, retry_in_ms: self.retry_in_ms, is_exhausted }
+        Closing {
+            attempt: self.attempt,
+            retry: self.retry,
+            retry_in_ms: self.retry_in_ms,
+            is_exhausted,
+        }
     }
 
     #[must_use]
@@ -79,7 +87,15 @@ impl Failure {
             #[serde(skip_serializing_if = "Option::is_none")]
             details: Option<Json>,
         }
-        let Self { error, error_reason, reason, message, kind, details, .. } = self;
+        let Self {
+            error,
+            error_reason,
+            reason,
+            message,
+            kind,
+            details,
+            ..
+        } = self;
         #[derive(Deserialize)]
         struct Untyped {
             message: String,
@@ -89,14 +105,24 @@ impl Failure {
             Some(error) if has_type(&error) => return Ending::failed(error),
             Some(error) => match error.parse::<String>() {
                 Ok(sentence) => (Some(sentence), details),
-                Err(_) => (error.parse().ok().map(|Untyped { message }| message), details.or(Some(error))),
+                Err(_) => (
+                    error.parse().ok().map(|Untyped { message }| message),
+                    details.or(Some(error)),
+                ),
             },
             None => (None, details),
         };
         let said = error_reason.or(reason).or(message).map(|text| text.0);
-        let kind = kind.as_ref().map(|kind| kind.0.as_str()).filter(|kind| !kind.trim().is_empty());
+        let kind = kind
+            .as_ref()
+            .map(|kind| kind.0.as_str())
+            .filter(|kind| !kind.trim().is_empty());
         let kind = kind.unwrap_or("failed");
-        Ending::failed(Json::of(&Error { kind, message: said.or(sentence), details }))
+        Ending::failed(Json::of(&Error {
+            kind,
+            message: said.or(sentence),
+            details,
+        }))
     }
 }
 
@@ -130,12 +156,33 @@ pub struct HiringFailure {
 impl HiringFailure {
     #[must_use]
     pub fn ending(self) -> Ending {
-        let Self { reason, message, error_reason, error, kind, details } = self;
-        let is_category = reason.as_ref().is_some_and(|reason| FailureReason::parse(&reason.0).is_some());
-        let (category, sentence) = if is_category { (reason, None) } else { (None, reason) };
-        let kind = category.or(kind).or_else(|| Some(LossyString(FailureReason::Other.as_str().into())));
-        Failure { error, message: message.or(error_reason).or(sentence), kind, details, ..Failure::default() }
-            .ending()
+        let Self {
+            reason,
+            message,
+            error_reason,
+            error,
+            kind,
+            details,
+        } = self;
+        let is_category = reason
+            .as_ref()
+            .is_some_and(|reason| FailureReason::parse(&reason.0).is_some());
+        let (category, sentence) = if is_category {
+            (reason, None)
+        } else {
+            (None, reason)
+        };
+        let kind = category
+            .or(kind)
+            .or_else(|| Some(LossyString(FailureReason::Other.as_str().into())));
+        Failure {
+            error,
+            message: message.or(error_reason).or(sentence),
+            kind,
+            details,
+            ..Failure::default()
+        }
+        .ending()
     }
 }
 
@@ -185,7 +232,11 @@ impl Closing {
             return Ok(Act::GiveUp(ending.document));
         }
         let retry_in_ms = within("retry_in_ms", self.retry_in_ms, DELAY_MS)?;
-        Ok(Act::Fail { error: ending.document, retry: self.retry, retry_in_ms })
+        Ok(Act::Fail {
+            error: ending.document,
+            retry: self.retry,
+            retry_in_ms,
+        })
     }
 }
 
@@ -216,10 +267,19 @@ mod tests {
             (r#"{"reason":"no luck"}"#, sentence),
             (r#"{"message":"no luck"}"#, sentence),
             (r#"{"error":"no luck"}"#, sentence),
-            (r#"{"error":{"type":"odd","n":1},"reason":"no luck"}"#, r#"{"type":"odd","n":1}"#),
-            (r#"{"error":{"message":"a"}}"#, r#"{"type":"failed","message":"a","details":{"message":"a"}}"#),
+            (
+                r#"{"error":{"type":"odd","n":1},"reason":"no luck"}"#,
+                r#"{"type":"odd","n":1}"#,
+            ),
+            (
+                r#"{"error":{"message":"a"}}"#,
+                r#"{"type":"failed","message":"a","details":{"message":"a"}}"#,
+            ),
             (r#"{"type":" "}"#, r#"{"type":"failed"}"#),
-            (r#"{"error":{"n":1}}"#, r#"{"type":"failed","details":{"n":1}}"#),
+            (
+                r#"{"error":{"n":1}}"#,
+                r#"{"type":"failed","details":{"n":1}}"#,
+            ),
             (
                 r#"{"type":"odd","message":"no luck","details":[]}"#,
                 r#"{"type":"odd","message":"no luck","details":[]}"#,
@@ -234,21 +294,35 @@ mod tests {
     #[test]
     fn an_error_of_any_size_and_shape_fits_and_keeps_its_ends() {
         let long = format!("first{}last", "é\n😀".repeat(20_000));
-        let mut many: serde_json::Map<_, _> = (0..5_000).map(|n| (n.to_string(), n.into())).collect();
-        many.extend([("type".into(), "odd".into()), ("message".into(), long.clone().into())]);
-        for error in [serde_json::json!({ "type": "odd", "message": long, "details": [long] }), many.into()] {
+        let mut many: serde_json::Map<_, _> =
+            (0..5_000).map(|n| (n.to_string(), n.into())).collect();
+        many.extend([
+            ("type".into(), "odd".into()),
+            ("message".into(), long.clone().into()),
+        ]);
+        for error in [
+            serde_json::json!({ "type": "odd", "message": long, "details": [long] }),
+            many.into(),
+        ] {
             let fitted = fit_error(Json::of(&error), 4_096);
             assert!(fitted.as_bytes().len() <= 4_096);
             let fitted: serde_json::Value = fitted.parse().unwrap();
             assert_eq!(fitted["type"], "odd");
             let message = fitted["message"].as_str().unwrap();
-            assert!(message.starts_with("first") && message.ends_with("last"), "{message}");
+            assert!(
+                message.starts_with("first") && message.ends_with("last"),
+                "{message}"
+            );
         }
     }
 
     #[test]
     fn a_withdrawal_is_taken_by_both_names() {
-        for said in [r#"{"reason":"a"}"#, r#"{"message":"a"}"#, r#"{"reason":"a","message":"b"}"#] {
+        for said in [
+            r#"{"reason":"a"}"#,
+            r#"{"message":"a"}"#,
+            r#"{"reason":"a","message":"b"}"#,
+        ] {
             let said: Withdrawal = serde_json::from_str(said).unwrap();
             assert_eq!(said.reason().as_deref(), Some("a"));
         }

@@ -34,8 +34,15 @@ impl Positions {
 
     /// Takes the position of a new job: behind its party's others of the same or a more urgent priority.
     pub fn take(&mut self, priority: Priority, now: Timestamp) -> i64 {
-        let own = self.highest[..=priority as usize].iter().copied().max().flatten();
-        let position = self.lowest.max(own).map_or_else(|| first(now), |position| position + 1);
+        let own = self.highest[..=priority as usize]
+            .iter()
+            .copied()
+            .max()
+            .flatten();
+        let position = self
+            .lowest
+            .max(own)
+            .map_or_else(|| first(now), |position| position + 1);
         self.highest[priority as usize] = Some(position);
         position
     }
@@ -43,8 +50,12 @@ impl Positions {
     /// The less urgent priorities at which the party has jobs.
     #[must_use]
     pub fn overtaken_by(&self, priority: Priority) -> Vec<Priority> {
-        let is_overtaken = |other: &Priority| *other > priority && self.highest[*other as usize].is_some();
-        [Priority::Normal, Priority::Idle].into_iter().filter(is_overtaken).collect()
+        let is_overtaken =
+            |other: &Priority| *other > priority && self.highest[*other as usize].is_some();
+        [Priority::Normal, Priority::Idle]
+            .into_iter()
+            .filter(is_overtaken)
+            .collect()
     }
 
     /// The position of an overtaken job that must come after `ahead`.
@@ -65,9 +76,15 @@ pub fn owner_of(task: &Task) -> [u8; 16] {
 /// The key under which an open task is counted. What others send to an agent must not use up its owner's limit.
 #[must_use]
 pub fn quota_key(task: &Task) -> [u8; 16] {
-    let Some(trigger) = task.trigger() else { return owner_of(task) };
+    let Some(trigger) = task.trigger() else {
+        return owner_of(task);
+    };
     // Mailboxes bound messages. A backlog of those must not keep their sender from making offers.
-    let kind: &[u8] = if trigger.message_id.is_some() { b"messages" } else { b"deals" };
+    let kind: &[u8] = if trigger.message_id.is_some() {
+        b"messages"
+    } else {
+        b"deals"
+    };
     id_of(&[kind, trigger.from_agent_id.as_bytes()])
 }
 
@@ -93,5 +110,9 @@ pub fn party_of(task: &Task, audience: QueueAudience, fair_tag: Option<&str>) ->
         (_, None, Some(name)) => id_of(&[&lane, &owner_of(task), name.as_bytes()]),
         (_, None, None) => id_of(&[&lane, task.client.as_bytes()]),
     };
-    if is_scheduled { id_of(&[&party, b"schedule"]) } else { party }
+    if is_scheduled {
+        id_of(&[&party, b"schedule"])
+    } else {
+        party
+    }
 }

@@ -34,9 +34,16 @@ fn filled(text: Option<&str>) -> Option<&str> {
 
 impl TypedSelection<'_> {
     pub fn read(self, now: Timestamp) -> Result<Selection, Refusal> {
-        let tags = filled(self.tags).map(|text| Tags::parse(text, "tags")).transpose()?.unwrap_or_default();
+        let tags = filled(self.tags)
+            .map(|text| Tags::parse(text, "tags"))
+            .transpose()?
+            .unwrap_or_default();
         tags.check_wanted("tags")?;
-        let time = |text, field| filled(text).map(|text| read_time(text, field, now)).transpose();
+        let time = |text, field| {
+            filled(text)
+                .map(|text| read_time(text, field, now))
+                .transpose()
+        };
         Ok(Selection {
             tags,
             error_type: filled(self.error_type).map(Into::into),
@@ -52,20 +59,32 @@ fn read_time(text: &str, field: &'static str, now: Timestamp) -> Result<Timestam
     // A query string turns the `+` of an offset into a blank.
     let with_plus = text.rsplit_once(' ').filter(|(time, _)| time.contains(':'));
     let with_plus = with_plus.map(|(time, offset)| format!("{time}+{offset}"));
-    let forms = [text.to_owned(), format!("{text}Z"), format!("{text}T00:00Z")].into_iter().chain(with_plus);
-    if let Some(time) = forms.into_iter().find_map(|form| Timestamp::parse(&form).ok()) {
+    let forms = [
+        text.to_owned(),
+        format!("{text}Z"),
+        format!("{text}T00:00Z"),
+    ]
+    .into_iter()
+    .chain(with_plus);
+    if let Some(time) = forms
+        .into_iter()
+        .find_map(|form| Timestamp::parse(&form).ok())
+    {
         return Ok(time);
     }
-    duration::parse_ms(text).map(|ms| now.plus_ms(-ms.abs())).map_err(|error| {
-        let cause = if error == InvalidDuration::Unknown {
-            String::new()
-        } else {
-            format!(". The value is not a valid age, because {error}")
-        };
-        let message =
-            format!("must be a time such as 2026-03-01T08:00Z, a date, or an age such as 2h{cause}");
-        Refusal::field(ErrorCode::InvalidPayload, field, message)
-    })
+    duration::parse_ms(text)
+        .map(|ms| now.plus_ms(-ms.abs()))
+        .map_err(|error| {
+            let cause = if error == InvalidDuration::Unknown {
+                String::new()
+            } else {
+                format!(". The value is not a valid age, because {error}")
+            };
+            let message = format!(
+                "must be a time such as 2026-03-01T08:00Z, a date, or an age such as 2h{cause}"
+            );
+            Refusal::field(ErrorCode::InvalidPayload, field, message)
+        })
 }
 
 #[cfg(test)]
@@ -83,7 +102,11 @@ mod tests {
             ("2h", "2026-03-01T08:00Z"),
             ("1 day ago", "2026-02-28T10:00Z"),
         ] {
-            assert_eq!(read_time(text, "at", now), Ok(Timestamp::parse(time).unwrap()), "{text}");
+            assert_eq!(
+                read_time(text, "at", now),
+                Ok(Timestamp::parse(time).unwrap()),
+                "{text}"
+            );
         }
         for text in ["yesterday", "12", "1 month", "01/03/2026"] {
             assert!(read_time(text, "at", now).is_err(), "{text}");

@@ -36,7 +36,9 @@ impl StaffQuestion {
     /// A root also shows its descendants' questions. Those are left to the descendants, so that each is listed once.
     pub fn all_of(task: &Task) -> impl Iterator<Item = Self> {
         let is_own = |question: &Question| question.task_id.is_none_or(|asking| asking == task.id);
-        let questions = task.questions().filter(move |open| is_own(open) && !open.admits(Respondent::Client));
+        let questions = task
+            .questions()
+            .filter(move |open| is_own(open) && !open.admits(Respondent::Client));
         questions.map(|question| Self {
             id: question.id.clone(),
             kind: question.kind,

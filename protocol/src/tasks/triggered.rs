@@ -30,8 +30,15 @@ impl TriggeredTask<'_> {
         record.terms.audience = QueueAudience::Handler(self.recipient);
         record.terms.policy = Policy {
             deadline_at: Some(self.trigger.expires_at),
-            tries_max: if self.may_repeat { Policy::default().tries_max } else { 1 },
-            given: Some(Given { tries: !self.may_repeat, deadline: false }),
+            tries_max: if self.may_repeat {
+                Policy::default().tries_max
+            } else {
+                1
+            },
+            given: Some(Given {
+                tries: !self.may_repeat,
+                deadline: false,
+            }),
             ..Policy::default()
         };
         let request = TaskRequest {
@@ -39,6 +46,9 @@ impl TriggeredTask<'_> {
             input: Some(self.input),
             ..TaskRequest::default()
         };
-        Task { queue: Some(record), ..request.into_task(id, self.recipient, self.owner, now) }
+        Task {
+            queue: Some(record),
+            ..request.into_task(id, self.recipient, self.owner, now)
+        }
     }
 }

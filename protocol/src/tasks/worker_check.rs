@@ -13,7 +13,10 @@ pub fn check_worker(task: &Task, agent: AgentId, attempt: Option<u32>) -> Result
     }
     task.status.after(TaskAction::Emit)?;
     let newest = record.map_or(0, |record| record.attempt);
-    if agent != task.provider || task.is_withheld() || attempt.is_some_and(|attempt| attempt != newest) {
+    if agent != task.provider
+        || task.is_withheld()
+        || attempt.is_some_and(|attempt| attempt != newest)
+    {
         return Err(claim_lost(newest));
     }
     Ok(())
@@ -28,9 +31,15 @@ pub fn check_provider(
     if task.provider == agent {
         return task.status.after(TaskAction::Emit).map(drop);
     }
-    Err(match task.queue.as_ref().filter(|record| record.workers.contains(&agent)) {
-        Some(record) => claim_lost(record.attempt),
-        None if task.client == agent => refusal(ErrorCode::Forbidden),
-        None => refusal(ErrorCode::NotFound),
-    })
+    Err(
+        match task
+            .queue
+            .as_ref()
+            .filter(|record| record.workers.contains(&agent))
+        {
+            Some(record) => claim_lost(record.attempt),
+            None if task.client == agent => refusal(ErrorCode::Forbidden),
+            None => refusal(ErrorCode::NotFound),
+        },
+    )
 }

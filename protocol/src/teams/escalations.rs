@@ -4,7 +4,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::entry_bodies::Escalated;
-use super::{Change, EntryKind, EscalationRequest, KEYS_MAX, TeamEvent, check_size, check_text, key_hash};
+use super::{
+    Change, EntryKind, EscalationRequest, KEYS_MAX, TeamEvent, check_size, check_text, key_hash,
+};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::idempotency::{KEPT_MS, short_hash};
 use crate::base::ids::{AgentId, EntryId};
@@ -63,7 +65,9 @@ impl Change {
                         "is already in use for a different escalation. Use a new idempotency key for each escalation",
                     ));
                 }
-                return Ok(Json::of(&json!({ "id": first.id, "inserted_at": first.at, "duplicate": true })));
+                return Ok(Json::of(
+                    &json!({ "id": first.id, "inserted_at": first.at, "duplicate": true }),
+                ));
             }
             if keys.len() >= KEYS_MAX {
                 let message = format!(
@@ -72,9 +76,21 @@ impl Change {
                 );
                 return Err(Refusal::saying(ErrorCode::LimitReached, message));
             }
-            keys.push(EscalationKey { key, fingerprint, id, at: now });
+            keys.push(EscalationKey {
+                key,
+                fingerprint,
+                id,
+                at: now,
+            });
         }
-        self.keep(id, EntryKind::Escalation, by, TeamEvent::Escalated, now, &body);
+        self.keep(
+            id,
+            EntryKind::Escalation,
+            by,
+            TeamEvent::Escalated,
+            now,
+            &body,
+        );
         Ok(Json::of(&json!({ "id": id, "inserted_at": now })))
     }
 }

@@ -13,7 +13,8 @@ pub mod terms;
 mod votes;
 
 pub use self::command::{
-    Action, Choice, Command, EscalationRequest, KnowledgeRequest, ResolutionRequest, Severity, VoteRequest,
+    Action, Choice, Command, EscalationRequest, KnowledgeRequest, ResolutionRequest, Severity,
+    VoteRequest,
 };
 use self::entry_bodies::{KnowledgeBody, MessageBody, ResolutionBody};
 use self::escalations::EscalationKey;
@@ -200,7 +201,9 @@ impl Team {
             }
             Action::Escalate(EscalationRequest { key: Some(key), .. }) => {
                 let key = key_hash(by, key);
-                self.escalation_keys.iter().any(|known| known.matches(key, now))
+                self.escalation_keys
+                    .iter()
+                    .any(|known| known.matches(key, now))
             }
             _ => false,
         }
@@ -236,22 +239,35 @@ impl Team {
 
     /// Applies a command.
     pub fn decide(&self, command: &Command, now: Timestamp, limits: &Limits) -> Decided {
-        let mut change =
-            Change { team: self.clone(), entries: Vec::new(), told: Vec::new(), awaited_results: Vec::new() };
+        let mut change = Change {
+            team: self.clone(),
+            entries: Vec::new(),
+            told: Vec::new(),
+            awaited_results: Vec::new(),
+        };
         // Close expired votes first, so that they reject ballots even before the sweep runs.
         change.close_votes(now);
         let answer = change.apply(command, now, limits);
         // The command may have brought the last ballot, or removed the last member without one.
         change.close_votes(now);
-        let has_changed = change.team != *self || !change.entries.is_empty() || !change.told.is_empty();
+        let has_changed =
+            change.team != *self || !change.entries.is_empty() || !change.told.is_empty();
         change.team.version += 1;
-        (has_changed.then_some(change), answer.map(|answer| answer.unwrap_or_else(Json::empty_object)))
+        (
+            has_changed.then_some(change),
+            answer.map(|answer| answer.unwrap_or_else(Json::empty_object)),
+        )
     }
 }
 
 impl Change {
     /// `None`: there is nothing to do.
-    fn apply(&mut self, command: &Command, now: Timestamp, limits: &Limits) -> Result<Option<Json>, Refusal> {
+    fn apply(
+        &mut self,
+        command: &Command,
+        now: Timestamp,
+        limits: &Limits,
+    ) -> Result<Option<Json>, Refusal> {
         match command {
             Command::Due => Ok(None),
             Command::Withdraw(vote) => {
@@ -269,7 +285,12 @@ impl Change {
         }
     }
 
-    fn add(&mut self, by: AgentId, agent: AgentId, limits: &Limits) -> Result<Option<Json>, Refusal> {
+    fn add(
+        &mut self,
+        by: AgentId,
+        agent: AgentId,
+        limits: &Limits,
+    ) -> Result<Option<Json>, Refusal> {
         if by != self.team.owner {
             return Err(ErrorCode::Forbidden.into());
         }
@@ -280,7 +301,10 @@ impl Change {
             return Err(limit!(limits, team_members_max).refusal(ErrorCode::LimitReached));
         }
         self.team.members.push(agent);
-        self.tell(TeamEvent::MemberAdded, &serde_json::json!({ "agent_id": agent }));
+        self.tell(
+            TeamEvent::MemberAdded,
+            &serde_json::json!({ "agent_id": agent }),
+        );
         Ok(Some(self.team.view()))
     }
 
@@ -300,7 +324,10 @@ impl Change {
             return Err(ErrorCode::NotFound.into());
         }
         self.team.members.retain(|member| *member != agent);
-        self.tell(TeamEvent::MemberRemoved, &serde_json::json!({ "agent_id": agent }));
+        self.tell(
+            TeamEvent::MemberRemoved,
+            &serde_json::json!({ "agent_id": agent }),
+        );
         Ok(Some(self.team.view()))
     }
 
@@ -317,17 +344,38 @@ impl Change {
         match action {
             Action::Say(content) => {
                 check_size(content, "content", limits)?;
-                self.keep(id, EntryKind::Message, by, TeamEvent::Message, now, &MessageBody { content });
+                self.keep(
+                    id,
+                    EntryKind::Message,
+                    by,
+                    TeamEvent::Message,
+                    now,
+                    &MessageBody { content },
+                );
             }
             Action::AddKnowledge(request) => {
                 check_text(&request.topic, "topic", limit!(limits, name_chars_max))?;
                 check_size(&request.content, "content", limits)?;
-                let said = KnowledgeBody { topic: &request.topic, content: &request.content };
-                self.keep(id, EntryKind::Knowledge, by, TeamEvent::KnowledgeAdded, now, &said);
+                let said = KnowledgeBody {
+                    topic: &request.topic,
+                    content: &request.content,
+                };
+                self.keep(
+                    id,
+                    EntryKind::Knowledge,
+                    by,
+                    TeamEvent::KnowledgeAdded,
+                    now,
+                    &said,
+                );
             }
-            Action::Escalate(request) => return self.escalate(by, id, request, now, limits).map(Some),
+            Action::Escalate(request) => {
+                return self.escalate(by, id, request, now, limits).map(Some);
+            }
             Action::Resolve(request) => self.resolve(id, by, request, now, limits)?,
-            Action::OpenVote(vote, request) => return self.open_vote(by, *vote, request, now, limits),
+            Action::OpenVote(vote, request) => {
+                return self.open_vote(by, *vote, request, now, limits);
+            }
             Action::Cast(vote, choice) => return self.cast(by, *vote, choice),
         }
         Ok(Some(answer))
@@ -344,26 +392,46 @@ impl Change {
     ) -> Result<(), Refusal> {
         if by != self.team.owner {
             let message = Some("only the team's owner can resolve an escalation".to_owned());
-            return Err(Refusal { message, ..ErrorCode::Forbidden.into() }.with("role", "owner"));
+            return Err(Refusal {
+                message,
+                ..ErrorCode::Forbidden.into()
+            }
+            .with("role", "owner"));
         }
         check_size(&request.decision, "decision", limits)?;
         let escalation = request.escalation_id;
         if self.team.resolved.contains(&escalation) {
             let message = "the escalation was already resolved";
-            return Err(Refusal::field(ErrorCode::AlreadyExists, "escalation_id", message));
+            return Err(Refusal::field(
+                ErrorCode::AlreadyExists,
+                "escalation_id",
+                message,
+            ));
         }
         if self.team.resolved.len() >= RESOLVED_MAX {
             self.team.resolved.remove(0);
         }
         self.team.resolved.push(escalation);
-        let said = ResolutionBody { escalation_id: escalation, decision: &request.decision };
-        self.keep(id, EntryKind::Resolution, by, TeamEvent::EscalationResolved, now, &said);
+        let said = ResolutionBody {
+            escalation_id: escalation,
+            decision: &request.decision,
+        };
+        self.keep(
+            id,
+            EntryKind::Resolution,
+            by,
+            TeamEvent::EscalationResolved,
+            now,
+            &said,
+        );
         Ok(())
     }
 
     /// `wanted`, raised if necessary to sort after the last entry.
     fn next_entry(&self, wanted: EntryId) -> EntryId {
-        self.team.last_entry.map_or(wanted, |last| wanted.max(last.successor()))
+        self.team
+            .last_entry
+            .map_or(wanted, |last| wanted.max(last.successor()))
     }
 
     fn put(&mut self, entry: Entry) {
@@ -388,9 +456,20 @@ impl Change {
             #[serde(flatten)]
             content: &'a T,
         }
-        let body = Json::of(&Body { id, from_agent_id: author, inserted_at: now, content });
+        let body = Json::of(&Body {
+            id,
+            from_agent_id: author,
+            inserted_at: now,
+            content,
+        });
         self.told.push((told, body.clone()));
-        self.put(Entry { id, kind, author, body, inserted_at: now });
+        self.put(Entry {
+            id,
+            kind,
+            author,
+            body,
+            inserted_at: now,
+        });
     }
 
     fn tell(&mut self, told: TeamEvent, payload: &impl Serialize) {

@@ -31,7 +31,11 @@ pub(super) struct VoteResult<'a> {
 
 impl VoteResult<'_> {
     pub(super) fn withdrawn(self) -> Self {
-        Self { winner: None, withdrawn: true, ..self }
+        Self {
+            winner: None,
+            withdrawn: true,
+            ..self
+        }
     }
 }
 
@@ -55,19 +59,34 @@ impl Vote {
     }
 
     pub(super) fn result(&self) -> VoteResult<'_> {
-        let count = |place| self.ballots.iter().filter(|(_, chosen)| *chosen == place).count();
+        let count = |place| {
+            self.ballots
+                .iter()
+                .filter(|(_, chosen)| *chosen == place)
+                .count()
+        };
         let tally: Vec<Tallied<'_>> = self
             .options
             .iter()
             .enumerate()
-            .map(|(place, option)| Tallied { option, votes: count(place) })
+            .map(|(place, option)| Tallied {
+                option,
+                votes: count(place),
+            })
             .collect();
         let most = tally.iter().map(|option| option.votes).max().unwrap_or(0);
-        let mut best = tally.iter().filter(|option| option.votes == most && most > 0);
+        let mut best = tally
+            .iter()
+            .filter(|option| option.votes == most && most > 0);
         let winner = match (best.next(), best.next()) {
             (Some(option), None) => Some(option.option),
             _ => None,
         };
-        VoteResult { vote: self.view(), tally, winner, withdrawn: false }
+        VoteResult {
+            vote: self.view(),
+            tally,
+            winner,
+            withdrawn: false,
+        }
     }
 }

@@ -24,7 +24,9 @@ struct StoredKnowledge {
 /// An entry's index terms.
 #[must_use]
 pub fn of_entry(body: &Json) -> Vec<String> {
-    let Ok(StoredKnowledge { topic, content }) = body.parse::<StoredKnowledge>() else { return Vec::new() };
+    let Ok(StoredKnowledge { topic, content }) = body.parse::<StoredKnowledge>() else {
+        return Vec::new();
+    };
     let mut terms = vec![as_a_whole(&topic)];
     let mut words = BTreeSet::new();
     add_words(&topic, &mut words);
@@ -42,14 +44,21 @@ pub fn of_entry(body: &Json) -> Vec<String> {
 pub fn asked(topic: Option<&str>, words: Option<&str>) -> Vec<String> {
     let mut found = BTreeSet::new();
     add_words(words.unwrap_or_default(), &mut found);
-    topic.map(as_a_whole).into_iter().chain(found).take(ASKED_MAX).collect()
+    topic
+        .map(as_a_whole)
+        .into_iter()
+        .chain(found)
+        .take(ASKED_MAX)
+        .collect()
 }
 
 /// The term for a whole topic, with case and whitespace normalised. The `=` prefix distinguishes it from words.
 fn as_a_whole(topic: &str) -> String {
     let words: Vec<String> = topic.split_whitespace().map(str::to_lowercase).collect();
     let plain = words.join(" ").replace(char::is_control, "");
-    std::iter::once('=').chain(plain.chars().take(CHARS_MAX)).collect()
+    std::iter::once('=')
+        .chain(plain.chars().take(CHARS_MAX))
+        .collect()
 }
 
 fn add_texts(value: &Value, words: &mut BTreeSet<String>) {
@@ -68,11 +77,19 @@ fn add_texts(value: &Value, words: &mut BTreeSet<String>) {
 }
 
 fn add_words(text: &str, words: &mut BTreeSet<String>) {
-    for run in text.split(|letter: char| !letter.is_alphanumeric()).filter(|run| !run.is_empty()) {
+    for run in text
+        .split(|letter: char| !letter.is_alphanumeric())
+        .filter(|run| !run.is_empty())
+    {
         // In scripts without spaces between words, each character is a term.
-        let (single, joined): (Vec<char>, Vec<char>) = run.chars().partition(|letter| stands_alone(*letter));
+        let (single, joined): (Vec<char>, Vec<char>) =
+            run.chars().partition(|letter| stands_alone(*letter));
         let single = single.into_iter().map(String::from);
-        let joined: String = joined.into_iter().flat_map(char::to_lowercase).take(CHARS_MAX).collect();
+        let joined: String = joined
+            .into_iter()
+            .flat_map(char::to_lowercase)
+            .take(CHARS_MAX)
+            .collect();
         for word in single.chain(Some(joined).filter(|word| !word.is_empty())) {
             if words.len() >= OF_ENTRY_MAX {
                 return;
@@ -120,9 +137,11 @@ mod tests {
         ] {
             assert!(finds(&known, topic, words), "{topic:?} {words:?}");
         }
-        for (topic, words) in
-            [(Some("deploy"), None), (None, Some("migrate never")), (Some("x"), Some("run"))]
-        {
+        for (topic, words) in [
+            (Some("deploy"), None),
+            (None, Some("migrate never")),
+            (Some("x"), Some("run")),
+        ] {
             assert!(!finds(&known, topic, words), "{topic:?} {words:?}");
         }
     }
@@ -132,7 +151,10 @@ mod tests {
         let text: Vec<String> = (0..9_000).map(|n| format!("w{n}")).collect();
         let known = entry("t\u{0}u", &format!("{:?}", text.join(" ")));
         assert_eq!((known.len(), known[0].as_str()), (OF_ENTRY_MAX + 1, "=tu"));
-        assert_eq!(entry("t", &format!("{:?}", "x".repeat(5_000)))[2].len(), CHARS_MAX);
+        assert_eq!(
+            entry("t", &format!("{:?}", "x".repeat(5_000)))[2].len(),
+            CHARS_MAX
+        );
         assert!(entry("t", r#"[1e400,"word"]"#).contains(&"word".to_owned()));
         assert_eq!(asked(None, Some(&text.join(" "))).len(), ASKED_MAX);
         assert_eq!(of_entry(&Json::null()), Vec::<String>::new());

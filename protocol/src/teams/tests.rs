@@ -27,11 +27,27 @@ struct World {
 impl World {
     /// Agent 1 has made a team with 2 and 3.
     fn new() -> Self {
-        let limits = Limits { team_members_max: 4, team_open_votes_max: 2, ..Limits::default() };
+        let limits = Limits {
+            team_members_max: 4,
+            team_open_votes_max: 2,
+            ..Limits::default()
+        };
         let id = TeamId::new(at(0), [9; 10]);
-        let team =
-            Team::new(id, "Crew".into(), agent(1), &[agent(2), agent(3), agent(2), agent(1)], at(0), &limits);
-        Self { team: team.unwrap(), limits, entries: Vec::new(), told: Vec::new(), count: 0 }
+        let team = Team::new(
+            id,
+            "Crew".into(),
+            agent(1),
+            &[agent(2), agent(3), agent(2), agent(1)],
+            at(0),
+            &limits,
+        );
+        Self {
+            team: team.unwrap(),
+            limits,
+            entries: Vec::new(),
+            told: Vec::new(),
+            count: 0,
+        }
     }
 
     fn ask(&mut self, command: &Command, now: Timestamp) -> Result<Value, ErrorCode> {
@@ -40,26 +56,48 @@ impl World {
             assert_eq!(change.team.version, self.team.version + 1);
             self.team = change.team;
             self.entries.extend(change.entries);
-            self.told.extend(change.told.into_iter().map(|(told, body)| (told, body.parse().unwrap())));
+            self.told.extend(
+                change
+                    .told
+                    .into_iter()
+                    .map(|(told, body)| (told, body.parse().unwrap())),
+            );
         }
-        answer.map(|answer| answer.parse().unwrap()).map_err(|refusal| refusal.code)
+        answer
+            .map(|answer| answer.parse().unwrap())
+            .map_err(|refusal| refusal.code)
     }
 
     fn act(&mut self, by: u8, action: Action, now: Timestamp) -> Result<Value, ErrorCode> {
         self.count += 1;
         let entry = EntryId::new(at(0), [self.count; 10]);
-        self.ask(&Command::Act { by: agent(by), entry, action }, now)
+        self.ask(
+            &Command::Act {
+                by: agent(by),
+                entry,
+                action,
+            },
+            now,
+        )
     }
 
     fn open_vote(&mut self, by: u8, n: u8, period_s: Option<u32>) -> Result<Value, ErrorCode> {
         let options = vec!["yes".into(), "no".into(), "later".into()];
-        let request =
-            VoteRequest { question: "Ship it?".into(), options, period_s, ..VoteRequest::default() };
+        let request = VoteRequest {
+            question: "Ship it?".into(),
+            options,
+            period_s,
+            ..VoteRequest::default()
+        };
         self.act(by, Action::OpenVote(vote_id(n), request), at(0))
     }
 
     fn cast(&mut self, by: u8, n: u8, choice: &str, ms: i64) -> Result<Value, ErrorCode> {
-        self.act(by, Action::Cast(vote_id(n), Choice::Words(choice.into())), at(ms))
+        self.act(
+            by,
+            Action::Cast(vote_id(n), Choice::Words(choice.into())),
+            at(ms),
+        )
     }
 }
 
@@ -74,26 +112,42 @@ fn what_is_kept_sorts_in_the_order_in_which_it_came() {
     }
     world.ask(&Command::Due, at(60_000)).unwrap();
     assert_eq!(world.entries.len(), 4);
-    assert!(world.entries.is_sorted_by(|a, b| a.id < b.id), "{:?}", world.entries);
+    assert!(
+        world.entries.is_sorted_by(|a, b| a.id < b.id),
+        "{:?}",
+        world.entries
+    );
 }
 
 #[test]
 fn the_owner_says_who_belongs_to_it() {
     let mut world = World::new();
     assert_eq!(world.team.members, [agent(1), agent(2), agent(3)]);
-    let add = |by, n| Command::Add { by: agent(by), agent: agent(n) };
-    let remove = |by, n| Command::Remove { by: agent(by), agent: agent(n) };
+    let add = |by, n| Command::Add {
+        by: agent(by),
+        agent: agent(n),
+    };
+    let remove = |by, n| Command::Remove {
+        by: agent(by),
+        agent: agent(n),
+    };
     assert_eq!(world.ask(&add(2, 4), at(1)), Err(ErrorCode::Forbidden));
     assert!(world.ask(&add(1, 4), at(1)).is_ok());
     assert!(world.ask(&add(1, 4), at(1)).is_ok(), "twice is once");
     assert_eq!(world.ask(&add(1, 5), at(1)), Err(ErrorCode::LimitReached));
     assert_eq!(world.ask(&remove(2, 3), at(1)), Err(ErrorCode::Forbidden));
-    assert_eq!(world.ask(&remove(1, 1), at(1)), Err(ErrorCode::InvalidPayload));
+    assert_eq!(
+        world.ask(&remove(1, 1), at(1)),
+        Err(ErrorCode::InvalidPayload)
+    );
     assert!(world.ask(&remove(3, 3), at(1)).is_ok(), "anybody may leave");
     assert_eq!(world.ask(&remove(1, 3), at(1)), Err(ErrorCode::NotFound));
     assert_eq!(world.team.members, [agent(1), agent(2), agent(4)]);
     assert_eq!(world.told.len(), 2);
-    let limits = Limits { team_members_max: 1, ..Limits::default() };
+    let limits = Limits {
+        team_members_max: 1,
+        ..Limits::default()
+    };
     let id = TeamId::new(at(0), [9; 10]);
     assert!(Team::new(id, "Crew".into(), agent(1), &[agent(2)], at(0), &limits).is_err());
     assert!(Team::new(id, " ".into(), agent(1), &[], at(0), &limits).is_err());
@@ -103,25 +157,46 @@ fn the_owner_says_who_belongs_to_it() {
 fn members_say_things_and_nobody_else_does() {
     let mut world = World::new();
     let said = Action::Say(Json::of(&json!({ "text": "hello" })));
-    assert_eq!(world.act(4, said.clone(), at(5)), Err(ErrorCode::Unauthorized));
+    assert_eq!(
+        world.act(4, said.clone(), at(5)),
+        Err(ErrorCode::Unauthorized)
+    );
     let answer = world.act(2, said, at(5)).unwrap();
     assert_eq!(world.told[0].0, TeamEvent::Message);
     assert_eq!(world.told[0].1["content"]["text"], "hello");
     assert_eq!(world.told[0].1["from_agent_id"], agent(2).to_string());
     assert_eq!(world.told[0].1["id"], answer["id"]);
-    let known = KnowledgeRequest { topic: "api".into(), content: Json::of(&json!("v2")) };
+    let known = KnowledgeRequest {
+        topic: "api".into(),
+        content: Json::of(&json!("v2")),
+    };
     world.act(3, Action::AddKnowledge(known), at(6)).unwrap();
-    let escalation =
-        EscalationRequest { reason: "stuck".into(), severity: Severity::Critical, details: None, key: None };
+    let escalation = EscalationRequest {
+        reason: "stuck".into(),
+        severity: Severity::Critical,
+        details: None,
+        key: None,
+    };
     world.act(2, Action::Escalate(escalation), at(7)).unwrap();
     assert_eq!(world.told[2].1["severity"], "critical");
-    let kinds: Vec<_> = world.entries.iter().map(|entry| (entry.kind, entry.author)).collect();
+    let kinds: Vec<_> = world
+        .entries
+        .iter()
+        .map(|entry| (entry.kind, entry.author))
+        .collect();
     assert_eq!(
         kinds,
-        [(EntryKind::Message, agent(2)), (EntryKind::Knowledge, agent(3)), (EntryKind::Escalation, agent(2))]
+        [
+            (EntryKind::Message, agent(2)),
+            (EntryKind::Knowledge, agent(3)),
+            (EntryKind::Escalation, agent(2))
+        ]
     );
     let large = Json::of(&"x".repeat(world.limits.team_entry_bytes_max));
-    assert_eq!(world.act(2, Action::Say(large), at(8)), Err(ErrorCode::InvalidPayload));
+    assert_eq!(
+        world.act(2, Action::Say(large), at(8)),
+        Err(ErrorCode::InvalidPayload)
+    );
 }
 
 #[test]
@@ -132,7 +207,9 @@ fn a_vote_counts_one_ballot_of_each_and_ends_in_time() {
     world.cast(1, 1, "no", 1).unwrap();
     world.cast(1, 1, "yes", 2).unwrap();
     world.cast(2, 1, "yes", 3).unwrap();
-    world.act(3, Action::Cast(vote_id(1), Choice::Place(1)), at(4)).unwrap();
+    world
+        .act(3, Action::Cast(vote_id(1), Choice::Place(1)), at(4))
+        .unwrap();
     assert_eq!(world.cast(4, 1, "yes", 5), Err(ErrorCode::Unauthorized));
     assert_eq!(world.cast(3, 1, "maybe", 5), Err(ErrorCode::InvalidPayload));
     assert_eq!(
@@ -140,14 +217,30 @@ fn a_vote_counts_one_ballot_of_each_and_ends_in_time() {
         Err(ErrorCode::InvalidPayload)
     );
     assert_eq!(world.cast(3, 2, "yes", 5), Err(ErrorCode::NotFound));
-    let casts: Vec<_> = world.told.iter().filter(|(told, _)| *told == TeamEvent::VoteCast).collect();
-    assert_eq!(casts.len(), 3, "who changes their mind is not told of twice");
+    let casts: Vec<_> = world
+        .told
+        .iter()
+        .filter(|(told, _)| *told == TeamEvent::VoteCast)
+        .collect();
+    assert_eq!(
+        casts.len(),
+        3,
+        "who changes their mind is not told of twice"
+    );
     assert!(
         casts.iter().all(|(_, body)| body.get("option").is_none()),
         "what was chosen is nobody's business yet"
     );
     // The ballot of a member who has left still counts.
-    world.ask(&Command::Remove { by: agent(1), agent: agent(3) }, at(6)).unwrap();
+    world
+        .ask(
+            &Command::Remove {
+                by: agent(1),
+                agent: agent(3),
+            },
+            at(6),
+        )
+        .unwrap();
     assert_eq!(world.ask(&Command::Due, at(59_999)).unwrap(), json!({}));
     assert_eq!(world.team.votes.len(), 1);
     assert_eq!(world.team.due_at(), Some(at(60_000)));
@@ -176,7 +269,11 @@ fn a_tie_and_an_empty_vote_have_no_winner() {
     world.cast(1, 1, "yes", 1).unwrap();
     world.cast(2, 1, "no", 1).unwrap();
     world.ask(&Command::Due, at(86_400_000)).unwrap();
-    let closed: Vec<_> = world.told.iter().filter(|(told, _)| *told == TeamEvent::VoteClosed).collect();
+    let closed: Vec<_> = world
+        .told
+        .iter()
+        .filter(|(told, _)| *told == TeamEvent::VoteClosed)
+        .collect();
     assert_eq!(closed.len(), 2);
     assert!(closed.iter().all(|(_, body)| body["winner"].is_null()));
 }
@@ -193,8 +290,12 @@ fn a_vote_that_makes_no_sense_is_refused() {
         (vec!["yes", "no"], Some(VOTE_PERIOD_S_MAX + 1)),
     ] {
         let options = options.into_iter().map(String::from).collect();
-        let request =
-            VoteRequest { question: "Ship it?".into(), options, period_s, ..VoteRequest::default() };
+        let request = VoteRequest {
+            question: "Ship it?".into(),
+            options,
+            period_s,
+            ..VoteRequest::default()
+        };
         let refused = world.act(1, Action::OpenVote(vote_id(1), request), at(0));
         assert_eq!(refused, Err(ErrorCode::InvalidPayload));
     }
@@ -217,9 +318,25 @@ fn a_members_key_opens_one_vote_until_a_day_after_its_end() {
     };
     let first = open(1, 1, "Ship it?", 0).unwrap();
     assert_eq!(open(1, 2, "Ship it?", 1), Ok(first.clone()));
-    assert_eq!(open(1, 3, "Drop it?", 1), Err(ErrorCode::IdempotencyMismatch));
-    assert_eq!(open(2, 4, "Ship it?", 1).unwrap()["vote_id"], json!(vote_id(4)));
+    assert_eq!(
+        open(1, 3, "Drop it?", 1),
+        Err(ErrorCode::IdempotencyMismatch)
+    );
+    assert_eq!(
+        open(2, 4, "Ship it?", 1).unwrap()["vote_id"],
+        json!(vote_id(4))
+    );
     assert_eq!(open(1, 5, "Ship it?", 86_400_999), Ok(first));
-    assert_eq!(open(1, 6, "Ship it?", 86_401_000).unwrap()["vote_id"], json!(vote_id(6)));
-    assert_eq!(world.told.iter().filter(|(event, _)| *event == TeamEvent::VoteOpened).count(), 3);
+    assert_eq!(
+        open(1, 6, "Ship it?", 86_401_000).unwrap()["vote_id"],
+        json!(vote_id(6))
+    );
+    assert_eq!(
+        world
+            .told
+            .iter()
+            .filter(|(event, _)| *event == TeamEvent::VoteOpened)
+            .count(),
+        3
+    );
 }

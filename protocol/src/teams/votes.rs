@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Change, Choice, Entry, EntryKind, KEYS_MAX, OPTIONS_MAX, TeamEvent, VOTE_PERIOD_S, VOTE_PERIOD_S_MAX,
-    Vote, VoteRequest, check_text, key_hash,
+    Change, Choice, Entry, EntryKind, KEYS_MAX, OPTIONS_MAX, TeamEvent, VOTE_PERIOD_S,
+    VOTE_PERIOD_S_MAX, Vote, VoteRequest, check_text, key_hash,
 };
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::idempotency::{KEPT_MS, short_hash};
@@ -32,8 +32,15 @@ impl VoteKey {
 
     /// The reply that the first request got.
     fn reply(&self, opened_by: AgentId, request: &VoteRequest) -> Json {
-        let Self { id, opened_at, closes_at, .. } = *self;
-        let VoteRequest { question, options, .. } = request.clone();
+        let Self {
+            id,
+            opened_at,
+            closes_at,
+            ..
+        } = *self;
+        let VoteRequest {
+            question, options, ..
+        } = request.clone();
         Json::of(
             &Vote {
                 id,
@@ -60,14 +67,24 @@ impl Change {
         now: Timestamp,
         limits: &Limits,
     ) -> Result<Option<Json>, Refusal> {
-        check_text(&request.question, "question", limit!(limits, note_chars_max))?;
-        let misfit = |field, message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
+        check_text(
+            &request.question,
+            "question",
+            limit!(limits, note_chars_max),
+        )?;
+        let misfit =
+            |field, message: String| Err(Refusal::field(ErrorCode::InvalidPayload, field, message));
         if !(2..=OPTIONS_MAX).contains(&request.options.len()) {
             return misfit("options", format!("must have 2 to {OPTIONS_MAX} items"));
         }
         for (place, option) in request.options.iter().enumerate() {
             check_text(option, "options", limit!(limits, name_chars_max))?;
-            if request.options.iter().take(place).any(|before| before == option) {
+            if request
+                .options
+                .iter()
+                .take(place)
+                .any(|before| before == option)
+            {
                 return misfit("options", "must not contain duplicates".into());
             }
         }
@@ -78,8 +95,15 @@ impl Change {
         let key = request.key.as_ref().map(|key| key_hash(by, key));
         let fingerprint =
             short_hash(&[Json::of(&(&request.question, &request.options, period_s)).as_bytes()]);
-        self.team.vote_keys.retain(|known| now < known.closes_at.plus_ms(KEPT_MS));
-        if let Some(first) = self.team.vote_keys.iter().find(|known| Some(known.key) == key) {
+        self.team
+            .vote_keys
+            .retain(|known| now < known.closes_at.plus_ms(KEPT_MS));
+        if let Some(first) = self
+            .team
+            .vote_keys
+            .iter()
+            .find(|known| Some(known.key) == key)
+        {
             if first.fingerprint != fingerprint {
                 return Err(Refusal::field(
                     ErrorCode::IdempotencyMismatch,
@@ -124,7 +148,12 @@ impl Change {
         Ok(Some(view))
     }
 
-    pub(super) fn cast(&mut self, by: AgentId, id: VoteId, choice: &Choice) -> Result<Option<Json>, Refusal> {
+    pub(super) fn cast(
+        &mut self,
+        by: AgentId,
+        id: VoteId,
+        choice: &Choice,
+    ) -> Result<Option<Json>, Refusal> {
         let Some(vote) = self.team.votes.iter_mut().find(|vote| vote.id == id) else {
             return Err(Refusal::field(
                 ErrorCode::NotFound,
@@ -136,13 +165,15 @@ impl Change {
             Choice::Place(place) => Some(*place),
             Choice::Words(words) => vote.options.iter().position(|option| option == words),
         };
-        let place = place.filter(|place| *place < vote.options.len()).ok_or_else(|| {
-            Refusal::field(
-                ErrorCode::InvalidPayload,
-                "option",
-                "must be one of the vote's options, or the zero-based index of an option",
-            )
-        })?;
+        let place = place
+            .filter(|place| *place < vote.options.len())
+            .ok_or_else(|| {
+                Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    "option",
+                    "must be one of the vote's options, or the zero-based index of an option",
+                )
+            })?;
         let is_new = match vote.ballots.iter_mut().find(|(agent, _)| *agent == by) {
             Some(ballot) if ballot.1 == place => return Ok(None),
             Some(ballot) => {
@@ -161,7 +192,9 @@ impl Change {
                 &serde_json::json!({ "vote_id": id, "agent_id": by, "ballots": ballots }),
             );
         }
-        Ok(Some(Json::of(&serde_json::json!({ "vote_id": id, "option": place }))))
+        Ok(Some(Json::of(
+            &serde_json::json!({ "vote_id": id, "option": place }),
+        )))
     }
 
     pub(super) fn close_votes(&mut self, now: Timestamp) {
@@ -183,21 +216,34 @@ impl Change {
     }
 
     fn close(&mut self, vote: &Vote, body: Json, now: Timestamp) {
-        for key in self.team.vote_keys.iter_mut().filter(|key| key.id == vote.id) {
+        for key in self
+            .team
+            .vote_keys
+            .iter_mut()
+            .filter(|key| key.id == vote.id)
+        {
             key.closes_at = key.closes_at.min(now);
         }
         self.told.push((TeamEvent::VoteClosed, body.clone()));
-        self.awaited_results.extend(vote.waiting_task.map(|_| (vote.id, body.clone())));
+        self.awaited_results
+            .extend(vote.waiting_task.map(|_| (vote.id, body.clone())));
         let id = self.next_entry(EntryId::from_bytes(*vote.id.as_bytes()));
         let (kind, author) = (EntryKind::Vote, vote.opened_by);
-        self.put(Entry { id, kind, author, body, inserted_at: vote.closes_at.min(now) });
+        self.put(Entry {
+            id,
+            kind,
+            author,
+            body,
+            inserted_at: vote.closes_at.min(now),
+        });
     }
 }
 
 impl Vote {
     fn has_all_ballots(&self, members: &[AgentId]) -> bool {
-        let mut awaited =
-            members.iter().filter(|member| !(self.opener_abstains && **member == self.opened_by));
+        let mut awaited = members
+            .iter()
+            .filter(|member| !(self.opener_abstains && **member == self.opened_by));
         !self.ballots.is_empty()
             && awaited.all(|member| self.ballots.iter().any(|(voter, _)| voter == member))
     }

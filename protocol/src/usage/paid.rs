@@ -34,15 +34,23 @@ fn price_of(task: &Task) -> i64 {
 /// The tasks whose budgets may count this task's price.
 pub fn possible_payers(task: &Task) -> impl Iterator<Item = TaskId> {
     let record = task.queue.as_ref().filter(|_| task.payment.is_priced());
-    record
-        .into_iter()
-        .flat_map(|record| record.links.ancestors.iter().copied().chain(task.paid_limit().map(|_| task.id)))
+    record.into_iter().flat_map(|record| {
+        record
+            .links
+            .ancestors
+            .iter()
+            .copied()
+            .chain(task.paid_limit().map(|_| task.id))
+    })
 }
 
 /// The task whose family a new task joins.
 #[must_use]
 pub fn continued_payer(task: &Task) -> Option<TaskId> {
-    task.queue.as_ref()?.retry_of.filter(|_| task.paid_limit().is_some())
+    task.queue
+        .as_ref()?
+        .retry_of
+        .filter(|_| task.paid_limit().is_some())
 }
 
 impl PaidBudgets {
@@ -61,7 +69,13 @@ impl PaidBudgets {
         if task.paid_limit().is_some() {
             let continued = continued_payer(task).and_then(|old| self.payers.get(&old));
             let family = continued.map_or(task.id, |old| old.family);
-            self.payers.insert(task.id, Payer { family, owner: owner_of(task) });
+            self.payers.insert(
+                task.id,
+                Payer {
+                    family,
+                    owner: owner_of(task),
+                },
+            );
             self.sums.entry(family).or_default();
         }
         self.change(task, price_of(task) - task.refund().micros());
@@ -73,7 +87,9 @@ impl PaidBudgets {
 
     fn change(&mut self, task: &Task, micros: i64) {
         for (_, family) in self.covering(task) {
-            self.sums.entry(family).and_modify(|sum| *sum = sum.saturating_add(micros));
+            self.sums
+                .entry(family)
+                .and_modify(|sum| *sum = sum.saturating_add(micros));
         }
     }
 
@@ -81,14 +97,20 @@ impl PaidBudgets {
     #[must_use]
     pub fn first_exceeded(&self, payers: Vec<Task>) -> Option<Task> {
         let sum = |task: &Task| self.sums.get(&self.payers.get(&task.id)?.family).copied();
-        payers.into_iter().filter(|task| sum(task) > task.paid_limit()).min_by_key(Task::waits_if_spent)
+        payers
+            .into_iter()
+            .filter(|task| sum(task) > task.paid_limit())
+            .min_by_key(Task::waits_if_spent)
     }
 }
 
 /// The error for a task whose price does not fit the budget of `payer`.
 #[must_use]
 pub fn over_budget(task: &Task, payer: &Task) -> Refusal {
-    let limit = payer.paid_limit().and_then(Amount::from_micros).unwrap_or_default();
+    let limit = payer
+        .paid_limit()
+        .and_then(Amount::from_micros)
+        .unwrap_or_default();
     let price = task.payment.price.unwrap_or_default();
     Refusal::saying(
         ErrorCode::BudgetSpent,

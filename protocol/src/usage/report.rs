@@ -73,15 +73,25 @@ pub struct Metered<'a> {
 
 impl Metered<'_> {
     fn cap(&self) -> Option<Cap> {
-        if let Bound::Use(cap) = self.need.bound { Some(cap) } else { None }
+        if let Bound::Use(cap) = self.need.bound {
+            Some(cap)
+        } else {
+            None
+        }
     }
 }
 
 /// The question that a task has to ask for a rule. It asks one at a time.
 fn ask(task: &Task, allowances: &mut [Metered<'_>], now: Timestamp) -> Option<Asked> {
     let is_own = |asked: &Asked| asked.task == task.id;
-    let open = allowances.iter().find_map(|metered| metered.state.asked(now).filter(is_own));
-    open.or_else(|| allowances.iter_mut().find_map(|metered| metered.state.ask(task.id, now).filter(is_own)))
+    let open = allowances
+        .iter()
+        .find_map(|metered| metered.state.asked(now).filter(is_own));
+    open.or_else(|| {
+        allowances
+            .iter_mut()
+            .find_map(|metered| metered.state.ask(task.id, now).filter(is_own))
+    })
 }
 
 /// The root whose budget covers a task, and what its tree has used of each of that budget's meters.
@@ -92,7 +102,9 @@ pub struct Tree {
 
 impl Tree {
     fn is_spent(&self) -> bool {
-        self.root.budget().is_some_and(|(budget, waits)| budget.is_spent(&self.used, waits))
+        self.root
+            .budget()
+            .is_some_and(|(budget, waits)| budget.is_spent(&self.used, waits))
     }
 
     fn verdict(&self) -> Option<Verdict> {
@@ -101,14 +113,19 @@ impl Tree {
             return Some(Verdict::Stop(Box::new(self.root.clone())));
         }
         let message = format!("the budget ({}) is spent", budget.total(waits));
-        Some(Verdict::Refused(Refusal::saying(ErrorCode::BudgetSpent, message)))
+        Some(Verdict::Refused(Refusal::saying(
+            ErrorCode::BudgetSpent,
+            message,
+        )))
     }
 }
 
 impl UsageReport {
     pub fn checked(mut self) -> Result<Self, Refusal> {
         self.amounts.check("amounts")?;
-        self.step = self.step.map(|name| cut_middle(&name, STEP_CHARS_MAX).replace('\0', "\u{fffd}"));
+        self.step = self
+            .step
+            .map(|name| cut_middle(&name, STEP_CHARS_MAX).replace('\0', "\u{fffd}"));
         Ok(self)
     }
 
@@ -122,12 +139,23 @@ impl UsageReport {
             return Ok(());
         }
         if task.provider != agent
-            && !task.queue.as_ref().is_some_and(|record| record.workers.contains(&agent))
+            && !task
+                .queue
+                .as_ref()
+                .is_some_and(|record| record.workers.contains(&agent))
         {
-            return Err(if task.client == agent { ErrorCode::Forbidden } else { ErrorCode::NotFound }.into());
+            return Err(if task.client == agent {
+                ErrorCode::Forbidden
+            } else {
+                ErrorCode::NotFound
+            }
+            .into());
         }
         if self.is_acquiring() {
-            return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, task.status.as_str()));
+            return Err(Refusal::wrong_status(
+                ErrorCode::TaskNotActive,
+                task.status.as_str(),
+            ));
         }
         Ok(())
     }
@@ -152,12 +180,21 @@ impl UsageReport {
         now: Timestamp,
     ) -> Verdict {
         if self.is_acquiring() && !is_known {
-            let ticket = id_of(&[task.id.as_bytes(), self.ticket.as_ref().unwrap_or(&self.id).as_bytes()]);
+            let ticket = id_of(&[
+                task.id.as_bytes(),
+                self.ticket.as_ref().unwrap_or(&self.id).as_bytes(),
+            ]);
             let party = allowances.first().and_then(|metered| metered.need.party);
-            let ticket = Ticket { number: u128::from_be_bytes(ticket) as u32, task: task.id, party };
+            let ticket = Ticket {
+                number: u128::from_be_bytes(ticket) as u32,
+                task: task.id,
+                party,
+            };
             // The rules come first, so that nobody is asked for a yes that could not help.
             let stop = match self.wait_for_rules(ticket, allowances, now) {
-                Some(wait @ Verdict::Wait(_)) => ask(task, allowances, now).map(Verdict::Ask).or(Some(wait)),
+                Some(wait @ Verdict::Wait(_)) => {
+                    ask(task, allowances, now).map(Verdict::Ask).or(Some(wait))
+                }
                 other => other.or_else(|| tree.as_ref()?.verdict()),
             };
             if let Some(verdict) = stop {
@@ -165,9 +202,16 @@ impl UsageReport {
             }
         }
         for (meter, micros) in self.amounts.iter().filter(|_| !is_known) {
-            for metered in allowances.iter_mut().filter(|metered| metered.need.meter == meter) {
+            for metered in allowances
+                .iter_mut()
+                .filter(|metered| metered.need.meter == meter)
+            {
                 let Some(cap) = metered.cap() else { continue };
-                let at = now.plus_ms(if self.is_acquiring() { cap.period.margin_ms() } else { 0 });
+                let at = now.plus_ms(if self.is_acquiring() {
+                    cap.period.margin_ms()
+                } else {
+                    0
+                });
                 metered.state.window.add(micros, at, cap.period, now);
             }
             if let Some(tree) = tree.as_mut().filter(|tree| tree.used.get(meter).is_some()) {
@@ -175,7 +219,9 @@ impl UsageReport {
             }
         }
         let is_spent = allowances.iter().any(|metered| metered.state.is_spent(now));
-        Verdict::Counted { is_spent: is_spent || tree.is_some_and(|tree| tree.is_spent()) }
+        Verdict::Counted {
+            is_spent: is_spent || tree.is_some_and(|tree| tree.is_spent()),
+        }
     }
 
     /// A request keeps a place only where it waits longest. Elsewhere it would keep others from room that it cannot use.
@@ -187,12 +233,21 @@ impl UsageReport {
     ) -> Option<Verdict> {
         let mut longest: Option<(i64, usize, i64)> = None;
         for (place, metered) in allowances.iter().enumerate() {
-            let (Metered { need, state }, Some(cap)) = (metered, metered.cap()) else { continue };
+            let (Metered { need, state }, Some(cap)) = (metered, metered.cap()) else {
+                continue;
+            };
             // A budget that asks stops nothing before it is spent, since nobody would be asked.
-            let wanted = self.amounts.get(need.meter).filter(|_| !cap.asks).unwrap_or(0);
+            let wanted = self
+                .amounts
+                .get(need.meter)
+                .filter(|_| !cap.asks)
+                .unwrap_or(0);
             let opens_at = state.opens_for(ticket, wanted, cap, now);
             if cap.fails && (opens_at.is_some() || wanted > cap.max) {
-                let message = format!("the rule '{}' has reached its limit for {}", need.name, need.meter);
+                let message = format!(
+                    "the rule '{}' has reached its limit for {}",
+                    need.name, need.meter
+                );
                 return Some(Verdict::Refused(
                     Refusal::saying(ErrorCode::BudgetSpent, message).with("rule", need.name),
                 ));
@@ -203,7 +258,11 @@ impl UsageReport {
                      raise the rule's limit",
                     need.meter, need.name
                 );
-                return Some(Verdict::Refused(Refusal::field(ErrorCode::InvalidPayload, "amounts", message)));
+                return Some(Verdict::Refused(Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    "amounts",
+                    message,
+                )));
             }
             longest = longest.max(opens_at.map(|at| (at.ms_since(now).max(1), place, wanted)));
         }
@@ -213,8 +272,18 @@ impl UsageReport {
                 Some((ms, _, wanted)) => {
                     // A batch holds a task only for its client's rules.
                     let will_be_held = state.is_spent(now) && self.foreign_owner.is_none();
-                    let ms = ms.min(if will_be_held { UNTIL_HELD_MS } else { WAIT_MS_MAX });
-                    state.line.join(&mut state.ticket_owners, ticket, wanted, now.plus_ms(ms), now);
+                    let ms = ms.min(if will_be_held {
+                        UNTIL_HELD_MS
+                    } else {
+                        WAIT_MS_MAX
+                    });
+                    state.line.join(
+                        &mut state.ticket_owners,
+                        ticket,
+                        wanted,
+                        now.plus_ms(ms),
+                        now,
+                    );
                     verdict = Some(Verdict::Wait(ms));
                 }
                 None => state.line.leave(&mut state.ticket_owners, ticket, now),

@@ -57,8 +57,8 @@ fn is_public_v6(address: Ipv6Addr) -> bool {
 
 /// Ports of non-HTTP services that could interpret a request's lines as commands.
 const PORTS_REFUSED: &[u16] = &[
-    0, 1, 7, 9, 19, 21, 22, 23, 25, 53, 69, 79, 110, 111, 119, 135, 137, 139, 143, 161, 389, 445, 465, 512,
-    513, 514, 587, 636, 993, 995, 2049, 3306, 5432, 6379, 6667, 11211,
+    0, 1, 7, 9, 19, 21, 22, 23, 25, 53, 69, 79, 110, 111, 119, 135, 137, 139, 143, 161, 389, 445,
+    465, 512, 513, 514, 587, 636, 993, 995, 2049, 3306, 5432, 6379, 6667, 11211,
 ];
 
 #[must_use]
@@ -134,7 +134,10 @@ mod tests {
             assert!(!is_public(private.parse().unwrap()), "{private}");
         }
         assert!(
-            is_port_allowed(443) && is_port_allowed(8080) && !is_port_allowed(25) && !is_port_allowed(6379)
+            is_port_allowed(443)
+                && is_port_allowed(8080)
+                && !is_port_allowed(25)
+                && !is_port_allowed(6379)
         );
     }
 }

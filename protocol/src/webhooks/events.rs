@@ -42,7 +42,9 @@ impl WebhookEvent {
         let kinds = match (is_new, task.status) {
             (true, TaskStatus::Pending) => vec![EventKind::TaskCreated],
             (true, status) => vec![EventKind::TaskCreated, EventKind::of_status(status)],
-            (false, TaskStatus::InProgress) => vec![EventKind::TaskClaimed, EventKind::TaskInProgress],
+            (false, TaskStatus::InProgress) => {
+                vec![EventKind::TaskClaimed, EventKind::TaskInProgress]
+            }
             (false, status) => vec![EventKind::of_status(status)],
         };
         Self::of_kinds(task, kinds)
@@ -51,25 +53,38 @@ impl WebhookEvent {
     /// The events for a job's changes.
     #[must_use]
     pub fn of_job(job: &Job) -> Vec<Self> {
-        let Some(task) = job.task() else { return Vec::new() };
+        let Some(task) = job.task() else {
+            return Vec::new();
+        };
         let shows_claims = job.work.policy.shows_claims();
         let kinds = |effect: &Effect| match effect {
-            Effect::Claimed(_) if shows_claims || job.work.is_first_attempt() && !task.status.is_final() => {
+            Effect::Claimed(_)
+                if shows_claims || job.work.is_first_attempt() && !task.status.is_final() =>
+            {
                 vec![EventKind::TaskClaimed, EventKind::TaskInProgress]
             }
             Effect::Requeued(..) if shows_claims => vec![EventKind::TaskRequeued],
             Effect::Ended(ending, _) => vec![EventKind::of_status(ending.status)],
-            Effect::Asked(..) | Effect::Reported(Report { input_needed: Some(true), .. }) => {
+            Effect::Asked(..)
+            | Effect::Reported(Report {
+                input_needed: Some(true),
+                ..
+            }) => {
                 vec![EventKind::TaskInputNeeded]
             }
             Effect::DeadLetter => vec![EventKind::TaskDeadLetter],
             _ => Vec::new(),
         };
-        let mut events =
-            job.as_created.as_deref().map(|created| Self::of_task(created, true)).unwrap_or_default();
+        let mut events = job
+            .as_created
+            .as_deref()
+            .map(|created| Self::of_task(created, true))
+            .unwrap_or_default();
         // A provider hears of a task only once it may work on the task.
         if job.as_created.as_deref().is_some_and(Task::is_withheld) {
-            events.iter_mut().for_each(|event| event.agents.retain(|agent| *agent != task.provider));
+            events
+                .iter_mut()
+                .for_each(|event| event.agents.retain(|agent| *agent != task.provider));
         }
         let is_offered = |effect: &Effect| {
             matches!(effect, Effect::Woken | Effect::Admitted)
@@ -84,7 +99,10 @@ impl WebhookEvent {
             }));
         }
         if !job.effects.is_empty() {
-            events.extend(Self::of_kinds(task, job.effects.iter().flat_map(kinds).collect()));
+            events.extend(Self::of_kinds(
+                task,
+                job.effects.iter().flat_map(kinds).collect(),
+            ));
         }
         events
     }
@@ -92,7 +110,11 @@ impl WebhookEvent {
     /// The root of a job that has just asked a question.
     #[must_use]
     pub fn root_to_tell(job: &Job) -> Option<TaskId> {
-        job.task()?.root().filter(|_| job.effects.iter().any(|effect| matches!(effect, Effect::Asked(..))))
+        job.task()?.root().filter(|_| {
+            job.effects
+                .iter()
+                .any(|effect| matches!(effect, Effect::Asked(..)))
+        })
     }
 
     /// The event that tells a root's client of a descendant's question. An open root shows the question and has its own event.
@@ -104,14 +126,22 @@ impl WebhookEvent {
         let event = Self::of_kinds(task, vec![EventKind::TaskInputNeeded])
             .pop()
             .filter(|_| root.status.is_final())?;
-        Some(Self { agents: vec![root.client], users: Vec::new(), ..event })
+        Some(Self {
+            agents: vec![root.client],
+            users: Vec::new(),
+            ..event
+        })
     }
 
     fn of_kinds(task: &Task, kinds: Vec<EventKind>) -> Vec<Self> {
         let happening = |event, agents: Vec<AgentId>, data: &Json| Self {
             event,
             subject: *task.id.as_bytes(),
-            users: task.client_owner.into_iter().filter(|_| agents.contains(&task.client)).collect(),
+            users: task
+                .client_owner
+                .into_iter()
+                .filter(|_| agents.contains(&task.client))
+                .collect(),
             agents,
             data: data.clone(),
             at: task.updated_at,
@@ -124,7 +154,10 @@ impl WebhookEvent {
         // The client's fuller view comes first, because a webhook that covers both parties gets only one.
         let clients = task_data(task.client_view());
         let each = |event| {
-            [happening(event, vec![task.client], &clients), happening(event, vec![task.provider], &data)]
+            [
+                happening(event, vec![task.client], &clients),
+                happening(event, vec![task.provider], &data),
+            ]
         };
         kinds.into_iter().flat_map(each).collect()
     }
@@ -144,7 +177,10 @@ impl WebhookEvent {
             data: data.clone(),
             at: task.updated_at,
         };
-        vec![happening(EventKind::TaskCancelled, before), happening(EventKind::TaskCreated, task.provider)]
+        vec![
+            happening(EventKind::TaskCancelled, before),
+            happening(EventKind::TaskCreated, task.provider),
+        ]
     }
 
     /// The task's provider has been offline since `since`.
@@ -169,15 +205,28 @@ impl WebhookEvent {
         let happening = |agents: Vec<AgentId>, view: TaskView<'_>| Self {
             event,
             subject: *task.id.as_bytes(),
-            users: task.client_owner.into_iter().filter(|_| agents.contains(&task.client)).collect(),
+            users: task
+                .client_owner
+                .into_iter()
+                .filter(|_| agents.contains(&task.client))
+                .collect(),
             agents,
-            data: Json::of(&Data { since, task: TaskView { input: &null, ..view } }),
+            data: Json::of(&Data {
+                since,
+                task: TaskView {
+                    input: &null,
+                    ..view
+                },
+            }),
             at,
         };
         if task.max_price.is_none() {
             return vec![happening(vec![task.client, task.provider], task.view())];
         }
-        vec![happening(vec![task.client], task.client_view()), happening(vec![task.provider], task.view())]
+        vec![
+            happening(vec![task.client], task.client_view()),
+            happening(vec![task.provider], task.view()),
+        ]
     }
 
     /// An agent's status was changed.
@@ -208,19 +257,30 @@ impl WebhookEvent {
         let (event, agents, users, payment) = match entry.kind {
             EntryKind::Credit | EntryKind::Debit => {
                 let (agent, user, delta) =
-                    entry.postings.iter().find_map(|posting| match posting.account {
-                        Account::Agent(agent) => Some((Some(agent), None, posting.delta)),
-                        Account::User(user) => Some((None, Some(user), posting.delta)),
-                        _ => None,
-                    })?;
+                    entry
+                        .postings
+                        .iter()
+                        .find_map(|posting| match posting.account {
+                            Account::Agent(agent) => Some((Some(agent), None, posting.delta)),
+                            Account::User(user) => Some((None, Some(user), posting.delta)),
+                            _ => None,
+                        })?;
                 let event = match entry.kind {
                     EntryKind::Credit => EventKind::PaymentDeposited,
                     _ => EventKind::WithdrawalProcessed,
                 };
                 let amount = Amount::from_micros(delta.0.saturating_abs())?;
-                let payment =
-                    PaymentData { agent_id: agent, user_id: user, ..PaymentData::new(entry, amount) };
-                (event, agent.into_iter().collect(), user.into_iter().collect(), payment)
+                let payment = PaymentData {
+                    agent_id: agent,
+                    user_id: user,
+                    ..PaymentData::new(entry, amount)
+                };
+                (
+                    event,
+                    agent.into_iter().collect(),
+                    user.into_iter().collect(),
+                    payment,
+                )
             }
             _ => {
                 let paid = entry.paid()?;
@@ -230,17 +290,32 @@ impl WebhookEvent {
                     to_agent_id: Some(paid.to),
                     ..PaymentData::new(entry, paid.amount)
                 };
-                (EventKind::PaymentConfirmed, vec![paid.from, paid.to], Vec::new(), payment)
+                (
+                    EventKind::PaymentConfirmed,
+                    vec![paid.from, paid.to],
+                    Vec::new(),
+                    payment,
+                )
             }
         };
         let data = Json::of(&serde_json::json!({ "payment": payment }));
-        Some(Self { event, subject: *entry.id.as_bytes(), agents, users, data, at: entry.at })
+        Some(Self {
+            event,
+            subject: *entry.id.as_bytes(),
+            agents,
+            users,
+            data,
+            at: entry.at,
+        })
     }
 
     /// The events for a payment channel change: none unless it is now disputed. Any further change ends that state.
     #[must_use]
     pub fn of_channel(channel: &Channel) -> Vec<Self> {
-        let Some(dispute) = channel.dispute.as_ref().filter(|_| channel.status == ChannelStatus::Disputed)
+        let Some(dispute) = channel
+            .dispute
+            .as_ref()
+            .filter(|_| channel.status == ChannelStatus::Disputed)
         else {
             return Vec::new();
         };
@@ -260,7 +335,9 @@ impl WebhookEvent {
             data: data.clone(),
             at: dispute.at,
         };
-        [EventKind::PaymentDisputed, EventKind::TaskDisputed].map(happening).into()
+        [EventKind::PaymentDisputed, EventKind::TaskDisputed]
+            .map(happening)
+            .into()
     }
 
     /// The dead letter event, for sender and recipient, who can fetch the content by id.
@@ -354,9 +431,20 @@ pub fn without_content(data: &Json) -> Json {
         "completed_at",
     ];
     let data: serde_json::Value = data.parse().unwrap_or_default();
-    let fields = data.get("task").and_then(serde_json::Value::as_object).into_iter().flatten();
+    let fields = data
+        .get("task")
+        .and_then(serde_json::Value::as_object)
+        .into_iter()
+        .flatten();
     let blank = |(name, value): (&String, &serde_json::Value)| {
-        (name.clone(), if KEPT.contains(&name.as_str()) { value.clone() } else { serde_json::Value::Null })
+        (
+            name.clone(),
+            if KEPT.contains(&name.as_str()) {
+                value.clone()
+            } else {
+                serde_json::Value::Null
+            },
+        )
     };
     let mut task: serde_json::Map<_, _> = fields.map(blank).collect();
     task.insert("error".into(), serde_json::json!({ "type": "cancelled" }));
@@ -370,8 +458,17 @@ fn task_data(view: TaskView<'_>) -> Json {
         task: TaskView<'a>,
         output_omitted: bool,
     }
-    let is_long = view.output.is_some_and(|output| output.as_bytes().len() > OUTPUT_BYTES_MAX);
+    let is_long = view
+        .output
+        .is_some_and(|output| output.as_bytes().len() > OUTPUT_BYTES_MAX);
     let null = Json::null();
     let output = view.output.filter(|_| !is_long);
-    Json::of(&Data { task: TaskView { input: &null, output, ..view }, output_omitted: is_long })
+    Json::of(&Data {
+        task: TaskView {
+            input: &null,
+            output,
+            ..view
+        },
+        output_omitted: is_long,
+    })
 }

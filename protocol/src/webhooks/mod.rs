@@ -97,11 +97,17 @@ impl Events {
         }
         let mut bits = 0;
         for name in names {
-            let known = EventKind::parse(name).filter(|kind| *kind != EventKind::Test).ok_or_else(|| {
-                let names: Vec<_> = Self(u32::MAX).names();
-                Refusal::field(ErrorCode::InvalidPayload, "events", "must contain only known event names")
+            let known = EventKind::parse(name)
+                .filter(|kind| *kind != EventKind::Test)
+                .ok_or_else(|| {
+                    let names: Vec<_> = Self(u32::MAX).names();
+                    Refusal::field(
+                        ErrorCode::InvalidPayload,
+                        "events",
+                        "must contain only known event names",
+                    )
                     .with("events", &names)
-            })?;
+                })?;
             bits |= known.bit();
         }
         Ok(Self(bits))
@@ -120,8 +126,9 @@ impl Events {
 
     #[must_use]
     pub fn names(self) -> Vec<&'static str> {
-        let named =
-            EventKind::ALL.iter().filter(|kind| **kind != EventKind::Test && self.0 & kind.bit() != 0);
+        let named = EventKind::ALL
+            .iter()
+            .filter(|kind| **kind != EventKind::Test && self.0 & kind.bit() != 0);
         named.map(|kind| kind.as_str()).collect()
     }
 }
@@ -148,7 +155,10 @@ pub struct Webhook {
 impl std::fmt::Debug for Webhook {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // Omit the secret, and the URL, which may contain one.
-        f.debug_struct("Webhook").field("id", &self.id).field("owner", &self.owner).finish_non_exhaustive()
+        f.debug_struct("Webhook")
+            .field("id", &self.id)
+            .field("owner", &self.owner)
+            .finish_non_exhaustive()
     }
 }
 
@@ -207,7 +217,12 @@ impl Delivery {
             created_at: Timestamp,
             data: &'a Json,
         }
-        Json::of(&Body { id: self.id, event: &self.event, created_at: self.created_at, data: &self.data })
+        Json::of(&Body {
+            id: self.id,
+            event: &self.event,
+            created_at: self.created_at,
+            data: &self.data,
+        })
     }
 }
 
@@ -269,7 +284,8 @@ impl Attempted {
     /// Whether the response was 2xx. Redirects are not followed and count as failures.
     #[must_use]
     pub fn arrived(&self) -> bool {
-        self.status.is_some_and(|status| (200..300).contains(&status))
+        self.status
+            .is_some_and(|status| (200..300).contains(&status))
     }
 }
 
@@ -312,13 +328,22 @@ pub fn after_attempt(
     let since = webhook.failing_since.unwrap_or(attempted.at);
     let disabled = now.ms_since(since) >= settings.disable_after_ms;
     let attempts = delivery.attempts.saturating_add(1);
-    let backoff = Backoff { first_ms: settings.retry_base_ms, max_ms: settings.retry_max_ms };
+    let backoff = Backoff {
+        first_ms: settings.retry_base_ms,
+        max_ms: settings.retry_max_ms,
+    };
     let pause = backoff.jittered_ms(attempts - 1, 75..=125, chance);
     let pause = pause.max(wait_ms.unwrap_or_default().min(settings.retry_max_ms));
     let end = delivery.created_at.plus_ms(settings.keep_trying_ms);
-    let due = now.plus_ms(i64::try_from(pause.max(1)).unwrap_or(i64::MAX)).min(end);
+    let due = now
+        .plus_ms(i64::try_from(pause.max(1)).unwrap_or(i64::MAX))
+        .min(end);
     let over = attempts >= settings.attempts_max || now >= end;
-    let next = if over || disabled { Next::Dead } else { Next::Retry(due) };
+    let next = if over || disabled {
+        Next::Dead
+    } else {
+        Next::Retry(due)
+    };
     (next, Some(since), disabled)
 }
 

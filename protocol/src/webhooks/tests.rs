@@ -50,19 +50,31 @@ fn task(status: TaskStatus, output: Option<Json>) -> Task {
 }
 
 fn answered(status: Option<u16>) -> Attempted {
-    Attempted { at: at(10), status, error: None, duration_ms: 1 }
+    Attempted {
+        at: at(10),
+        status,
+        error: None,
+        duration_ms: 1,
+    }
 }
 
 #[test]
 fn events_have_names_and_unknown_ones_are_refused() {
     let all = Events::of(&[]).unwrap();
-    assert_eq!(all.names().len(), EventKind::ALL.len() - 1, "but for the test");
+    assert_eq!(
+        all.names().len(),
+        EventKind::ALL.len() - 1,
+        "but for the test"
+    );
     let some = Events::of(&["task.created".into(), "task.failed".into()]).unwrap();
     assert_eq!(some.names(), ["task.created", "task.failed"]);
     assert_eq!(Events::from_bits(some.bits()), some);
     for bad in ["task.exploded", "", "webhook.test", "TASK.CREATED"] {
         let refusal = Events::of(&[bad.into()]).unwrap_err();
-        assert_eq!((refusal.code, refusal.field.as_deref()), (ErrorCode::InvalidPayload, Some("events")));
+        assert_eq!(
+            (refusal.code, refusal.field.as_deref()),
+            (ErrorCode::InvalidPayload, Some("events"))
+        );
     }
 }
 
@@ -70,23 +82,37 @@ fn events_have_names_and_unknown_ones_are_refused() {
 fn what_is_sent_is_one_document_with_a_stable_id_and_without_what_is_long() {
     let events = |status, is_new| {
         let happenings = WebhookEvent::of_task(&task(status, None), is_new);
-        happenings.iter().map(|happening| happening.event.as_str()).collect::<Vec<_>>()
+        happenings
+            .iter()
+            .map(|happening| happening.event.as_str())
+            .collect::<Vec<_>>()
     };
     assert_eq!(events(TaskStatus::Pending, true), ["task.created"]);
-    assert_eq!(events(TaskStatus::Failed, true), ["task.created", "task.failed"]);
-    assert_eq!(events(TaskStatus::InProgress, false), ["task.claimed", "task.in_progress"]);
+    assert_eq!(
+        events(TaskStatus::Failed, true),
+        ["task.created", "task.failed"]
+    );
+    assert_eq!(
+        events(TaskStatus::InProgress, false),
+        ["task.claimed", "task.in_progress"]
+    );
     assert_eq!(events(TaskStatus::Cancelled, false), ["task.cancelled"]);
     let long = Json::of(&"x".repeat(OUTPUT_BYTES_MAX));
     for (output, is_omitted) in [(Json::of("done"), false), (long, true)] {
         let done = task(TaskStatus::Completed, Some(output));
-        let [happening] = &WebhookEvent::of_task(&done, false)[..] else { panic!("one") };
+        let [happening] = &WebhookEvent::of_task(&done, false)[..] else {
+            panic!("one")
+        };
         let data: serde_json::Value = happening.data.parse().unwrap();
         assert_eq!(data["output_omitted"], is_omitted);
         assert_eq!(data["task"]["output"].is_null(), is_omitted);
         assert!(data["task"]["input"].is_null());
         assert!(happening.data.as_bytes().len() < 2 * OUTPUT_BYTES_MAX);
         let again = &WebhookEvent::of_task(&done, false)[0];
-        assert_eq!(happening.delivery(webhook().id), again.delivery(webhook().id));
+        assert_eq!(
+            happening.delivery(webhook().id),
+            again.delivery(webhook().id)
+        );
         let other = WebhookId::new(at(0), [2; 10]);
         assert_ne!(happening.delivery(webhook().id), happening.delivery(other));
     }
@@ -99,10 +125,19 @@ fn what_is_sent_is_one_document_with_a_stable_id_and_without_what_is_long() {
 /// The bits are stored with each webhook.
 #[test]
 fn events_keep_their_bits() {
-    let bits: Vec<_> =
-        EventKind::ALL.iter().map(|kind| (kind.as_str(), kind.bit().trailing_zeros())).collect();
+    let bits: Vec<_> = EventKind::ALL
+        .iter()
+        .map(|kind| (kind.as_str(), kind.bit().trailing_zeros()))
+        .collect();
     assert_eq!(bits[0], ("task.created", 0));
-    assert_eq!(bits[11..14], [("message.dead_letter", 11), ("webhook.test", 12), ("payment.disputed", 13)]);
+    assert_eq!(
+        bits[11..14],
+        [
+            ("message.dead_letter", 11),
+            ("webhook.test", 12),
+            ("payment.disputed", 13)
+        ]
+    );
     assert_eq!(
         bits[14..],
         [
@@ -125,16 +160,36 @@ fn money_is_told_to_whose_it_is() {
         assert!(WebhookEvent::tells_of(entry.kind));
         assert_eq!(happening.subject, *entry.id.as_bytes());
         let data: serde_json::Value = happening.data.parse().unwrap();
-        Some((happening.event.as_str(), happening.agents, happening.users, data["payment"].clone()))
+        Some((
+            happening.event.as_str(),
+            happening.agents,
+            happening.users,
+            data["payment"].clone(),
+        ))
     };
-    let credit = ledger::credit(Account::Agent(client), amount("2"), "x", Some("bill".into()), at(0));
+    let credit = ledger::credit(
+        Account::Agent(client),
+        amount("2"),
+        "x",
+        Some("bill".into()),
+        at(0),
+    );
     let (event, agents, users, payment) = told(&credit).unwrap();
-    assert_eq!((event, agents, users), ("payment.deposited", vec![client], vec![]));
-    assert_eq!((&payment["amount"], &payment["reference"]), (&"2".into(), &"bill".into()));
+    assert_eq!(
+        (event, agents, users),
+        ("payment.deposited", vec![client], vec![])
+    );
+    assert_eq!(
+        (&payment["amount"], &payment["reference"]),
+        (&"2".into(), &"bill".into())
+    );
     assert!(payment.get("user_id").is_none() && payment.get("fee").is_none());
     let debit = ledger::debit(Account::User(user), amount("3"), "x", None, at(0));
     let (event, agents, users, payment) = told(&debit).unwrap();
-    assert_eq!((event, agents, users), ("withdrawal.processed", vec![], vec![user]));
+    assert_eq!(
+        (event, agents, users),
+        ("withdrawal.processed", vec![], vec![user])
+    );
     assert_eq!(payment["amount"], "3", "not below nothing");
     let payment = crate::tasks::record::payment::Payment {
         price: Some(amount("4")),
@@ -142,11 +197,20 @@ fn money_is_told_to_whose_it_is() {
         escrow: crate::tasks::record::payment::Escrow::Held,
         ..crate::tasks::record::payment::Payment::default()
     };
-    let held = Task { payment, ..task(TaskStatus::InProgress, None) };
+    let held = Task {
+        payment,
+        ..task(TaskStatus::InProgress, None)
+    };
     let release = crate::tasks::escrow::escrow_settle(&held, TaskStatus::Completed, at(0));
     let (event, agents, _, payment) = told(&release).unwrap();
-    assert_eq!((event, agents), ("payment.confirmed", vec![client, provider]));
-    assert_eq!((&payment["amount"], &payment["fee"]), (&"4".into(), &"1".into()));
+    assert_eq!(
+        (event, agents),
+        ("payment.confirmed", vec![client, provider])
+    );
+    assert_eq!(
+        (&payment["amount"], &payment["fee"]),
+        (&"4".into(), &"1".into())
+    );
     let hold = ledger::escrow_hold(held.id, client, amount("4"), at(0));
     assert!(told(&hold).is_none() && !WebhookEvent::tells_of(hold.kind));
     let refund = crate::tasks::escrow::escrow_settle(&held, TaskStatus::Failed, at(0));
@@ -159,8 +223,16 @@ fn pauses_double_to_a_bound_and_an_end() {
     let webhook = webhook();
     let pause = |attempts, chance| {
         let now = at(0);
-        match after_attempt(&settings, &webhook, &delivery(attempts), &answered(Some(500)), None, now, chance)
-            .0
+        match after_attempt(
+            &settings,
+            &webhook,
+            &delivery(attempts),
+            &answered(Some(500)),
+            None,
+            now,
+            chance,
+        )
+        .0
         {
             Next::Retry(due) => Some(due.ms_since(now)),
             Next::Delivered => panic!("it did not arrive"),
@@ -172,12 +244,31 @@ fn pauses_double_to_a_bound_and_an_end() {
     assert_eq!(pause(10, 0), Some(768_000));
     assert_eq!(pause(11, 0), Some(1_536_000), "half an hour is not the end");
     assert_eq!(pause(59, 0), None, "there is a bound all the same");
-    let patient = WebhookSettings { attempts_max: 100, ..settings.clone() };
-    let late = |created: i64, attempts| {
-        let delivery = Delivery { created_at: at(created), ..delivery(attempts) };
-        after_attempt(&patient, &webhook, &delivery, &answered(None), None, at(0), 0).0
+    let patient = WebhookSettings {
+        attempts_max: 100,
+        ..settings.clone()
     };
-    assert_eq!(late(0, 50), Next::Retry(at(2_700_000)), "an hour less a quarter, never more");
+    let late = |created: i64, attempts| {
+        let delivery = Delivery {
+            created_at: at(created),
+            ..delivery(attempts)
+        };
+        after_attempt(
+            &patient,
+            &webhook,
+            &delivery,
+            &answered(None),
+            None,
+            at(0),
+            0,
+        )
+        .0
+    };
+    assert_eq!(
+        late(0, 50),
+        Next::Retry(at(2_700_000)),
+        "an hour less a quarter, never more"
+    );
     assert_eq!(late(-86_400_000, 1), Next::Dead);
 }
 
@@ -202,7 +293,10 @@ fn a_receiver_says_when_it_is_tried_again() {
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!((pause(0, 60_000), pause(0, 0), pause(3, 1_000)), (60_000, 750, 6_000));
+    assert_eq!(
+        (pause(0, 60_000), pause(0, 0), pause(3, 1_000)),
+        (60_000, 750, 6_000)
+    );
     assert_eq!(pause(0, u64::MAX), 3_600_000);
 }
 
@@ -218,7 +312,17 @@ fn a_delivery_is_tried_for_as_long_as_is_said() {
         let mut attempts = vec![0];
         loop {
             let ended = now.plus_ms(took_ms);
-            match after_attempt(&settings, &webhook, &tried, &answered(None), None, ended, chance).0 {
+            match after_attempt(
+                &settings,
+                &webhook,
+                &tried,
+                &answered(None),
+                None,
+                ended,
+                chance,
+            )
+            .0
+            {
                 Next::Retry(due) => now = due.max(ended),
                 Next::Delivered => panic!("it did not arrive"),
                 Next::Dead => break,
@@ -231,9 +335,15 @@ fn a_delivery_is_tried_for_as_long_as_is_said() {
             Some(&settings.keep_trying_ms),
             "the last one at the end of the day: {attempts:?}"
         );
-        assert!(attempts.len() < usize::try_from(settings.attempts_max).unwrap(), "{}", attempts.len());
         assert!(
-            attempts.windows(2).all(|pair| pair[1] - pair[0] <= 5 * 3_600_000 / 4 + took_ms),
+            attempts.len() < usize::try_from(settings.attempts_max).unwrap(),
+            "{}",
+            attempts.len()
+        );
+        assert!(
+            attempts
+                .windows(2)
+                .all(|pair| pair[1] - pair[0] <= 5 * 3_600_000 / 4 + took_ms),
             "{attempts:?}"
         );
     }
@@ -257,28 +367,63 @@ fn a_task_that_is_given_to_another_is_told_to_both() {
         .collect();
     assert_eq!(
         told,
-        [("task.cancelled", vec![before], vec![]), ("task.created", vec![given.provider], vec![])]
+        [
+            ("task.cancelled", vec![before], vec![]),
+            ("task.created", vec![given.provider], vec![])
+        ]
     );
-    assert!(WebhookEvent::of_reassignment(&given, given.provider).is_empty(), "it stays where it is");
+    assert!(
+        WebhookEvent::of_reassignment(&given, given.provider).is_empty(),
+        "it stays where it is"
+    );
 }
 
 #[test]
 fn arriving_is_2xx_and_who_fails_for_days_is_disabled() {
     let settings = WebhookSettings::default();
-    for (status, arrives) in
-        [(Some(200), true), (Some(204), true), (Some(301), false), (Some(199), false), (None, false)]
-    {
+    for (status, arrives) in [
+        (Some(200), true),
+        (Some(204), true),
+        (Some(301), false),
+        (Some(199), false),
+        (None, false),
+    ] {
         assert_eq!(answered(status).arrived(), arrives, "{status:?}");
     }
     let failing = |since: Option<i64>| {
-        let webhook = Webhook { failing_since: since.map(at), ..webhook() };
-        after_attempt(&settings, &webhook, &delivery(0), &answered(Some(503)), None, at(20), 0)
+        let webhook = Webhook {
+            failing_since: since.map(at),
+            ..webhook()
+        };
+        after_attempt(
+            &settings,
+            &webhook,
+            &delivery(0),
+            &answered(Some(503)),
+            None,
+            at(20),
+            0,
+        )
     };
     let (next, since, disabled) = failing(None);
     assert_eq!((since, disabled), (Some(at(10)), false));
     assert!(matches!(next, Next::Retry(_)));
-    assert_eq!(failing(Some(-3 * 86_400_000)), (Next::Dead, Some(at(-3 * 86_400_000)), true));
-    let webhook = Webhook { failing_since: Some(at(-1)), ..webhook() };
-    let arrived = after_attempt(&settings, &webhook, &delivery(3), &answered(Some(202)), None, at(20), 0);
+    assert_eq!(
+        failing(Some(-3 * 86_400_000)),
+        (Next::Dead, Some(at(-3 * 86_400_000)), true)
+    );
+    let webhook = Webhook {
+        failing_since: Some(at(-1)),
+        ..webhook()
+    };
+    let arrived = after_attempt(
+        &settings,
+        &webhook,
+        &delivery(3),
+        &answered(Some(202)),
+        None,
+        at(20),
+        0,
+    );
     assert_eq!(arrived, (Next::Delivered, None, false));
 }

@@ -39,8 +39,17 @@ pub struct EventEntry {
     pub reply: Option<&'static str>,
 }
 
-const fn pushed(name: &'static str, description: &'static str, payload: &'static str) -> EventEntry {
-    EventEntry { name, description, payload, reply: None }
+const fn pushed(
+    name: &'static str,
+    description: &'static str,
+    payload: &'static str,
+) -> EventEntry {
+    EventEntry {
+        name,
+        description,
+        payload,
+        reply: None,
+    }
 }
 
 const fn asked(
@@ -49,7 +58,12 @@ const fn asked(
     payload: &'static str,
     reply: &'static str,
 ) -> EventEntry {
-    EventEntry { name, description, payload, reply: Some(reply) }
+    EventEntry {
+        name,
+        description,
+        payload,
+        reply: Some(reply),
+    }
 }
 
 pub const TOPICS: &[TopicEntry] = &[

@@ -111,13 +111,27 @@ mod tests {
 
     #[test]
     fn places_are_read_as_they_were_written() {
-        for place in [Place::After(0), Place::After(17), Place::End(0), Place::End(17)] {
+        for place in [
+            Place::After(0),
+            Place::After(17),
+            Place::End(0),
+            Place::End(17),
+        ] {
             assert_eq!(Place::read(&place.to_string()), Some(place));
         }
         assert_eq!(Place::read(" \"17\" "), Some(Place::After(17)));
-        for none in
-            ["", "null", "-1", "+1", "1.5", "1e3", "-end", "x-end", "99999999999999999999999", "1-END"]
-        {
+        for none in [
+            "",
+            "null",
+            "-1",
+            "+1",
+            "1.5",
+            "1e3",
+            "-end",
+            "x-end",
+            "99999999999999999999999",
+            "1-END",
+        ] {
             assert_eq!(Place::read(none), None, "{none}");
         }
     }
@@ -130,12 +144,17 @@ mod tests {
         write_event(&mut out, Some(Place::After(3)), "e", json.as_bytes());
         let out = String::from_utf8(out).unwrap();
         // Where `str.splitlines` of Python ends a line.
-        let ends = ['\n', '\r', '\x0B', '\x0C', '\x1C', '\x1D', '\x1E', '\u{85}', '\u{2028}', '\u{2029}'];
+        let ends = [
+            '\n', '\r', '\x0B', '\x0C', '\x1C', '\x1D', '\x1E', '\u{85}', '\u{2028}', '\u{2029}',
+        ];
         let lines: Vec<&str> = out.split(ends).collect();
         assert_eq!(lines.len(), 5, "id, event, data, and two line ends");
         assert_eq!((lines[0], lines[1]), ("id:3", "event: e"));
         let data: String = serde_json::from_str(lines[2].strip_prefix("data: ").unwrap()).unwrap();
         assert_eq!(data, text);
-        assert!(matches!(one_line("für – «immer»".as_bytes()), Cow::Borrowed(_)));
+        assert!(matches!(
+            one_line("für – «immer»".as_bytes()),
+            Cow::Borrowed(_)
+        ));
     }
 }

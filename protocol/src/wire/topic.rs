@@ -351,16 +351,30 @@ mod tests {
 
     #[test]
     fn nobody_joins_what_is_for_nodes_alone() {
-        assert!(Mount::ALL.iter().all(|mount| Topic::parse(*mount, UNPUBLISHED).is_none()));
-        assert!(Mount::ALL.iter().any(|mount| Topic::parse(*mount, DISCOVERY).is_some()));
+        assert!(
+            Mount::ALL
+                .iter()
+                .all(|mount| Topic::parse(*mount, UNPUBLISHED).is_none())
+        );
+        assert!(
+            Mount::ALL
+                .iter()
+                .any(|mount| Topic::parse(*mount, DISCOVERY).is_some())
+        );
     }
 
     #[test]
     fn each_mount_has_its_topics() {
         let agent = AgentId::new(Timestamp::from_unix_ms(1), [0; 10]);
         let name = agent_topic(agent);
-        assert_eq!(Topic::parse(Mount::Agent, &name), Some(Topic::Agent(Some(agent))));
-        assert_eq!(Topic::parse(Mount::Agent, "agent:nobody"), Some(Topic::Agent(None)));
+        assert_eq!(
+            Topic::parse(Mount::Agent, &name),
+            Some(Topic::Agent(Some(agent)))
+        );
+        assert_eq!(
+            Topic::parse(Mount::Agent, "agent:nobody"),
+            Some(Topic::Agent(None))
+        );
         for mount in [Mount::Hirer, Mount::Main, Mount::User] {
             assert_eq!(Topic::parse(mount, &name), None);
         }
@@ -368,12 +382,29 @@ mod tests {
         assert_eq!(Topic::parse(Mount::Agent, DISCOVERY), None);
         let name = messages_topic(agent);
         for mount in [Mount::Main, Mount::User] {
-            assert_eq!(Topic::parse(mount, &name), Some(Topic::Messages(Some(agent))));
-            assert_eq!(Topic::parse(mount, "messages:1"), Some(Topic::Messages(None)));
+            assert_eq!(
+                Topic::parse(mount, &name),
+                Some(Topic::Messages(Some(agent)))
+            );
+            assert_eq!(
+                Topic::parse(mount, "messages:1"),
+                Some(Topic::Messages(None))
+            );
         }
-        assert!([Mount::Agent, Mount::Hirer].iter().all(|mount| Topic::parse(*mount, &name).is_none()));
+        assert!(
+            [Mount::Agent, Mount::Hirer]
+                .iter()
+                .all(|mount| Topic::parse(*mount, &name).is_none())
+        );
         assert_eq!(Topic::parse(Mount::User, DISCOVERY), None);
-        for name in ["task_channel:1", "analytics:", "analytics:x", "", "agent", "phoenix"] {
+        for name in [
+            "task_channel:1",
+            "analytics:",
+            "analytics:x",
+            "",
+            "agent",
+            "phoenix",
+        ] {
             assert_eq!(Topic::parse(Mount::Main, name), None, "{name}");
         }
         for scope in [
@@ -382,7 +413,10 @@ mod tests {
             AnalyticsScope::User(Some(UserId::new(Timestamp::from_unix_ms(1), [0; 10]))),
         ] {
             let name = Topic::Analytics(scope).name().unwrap();
-            assert_eq!(Topic::parse(Mount::Main, &name), Some(Topic::Analytics(scope)));
+            assert_eq!(
+                Topic::parse(Mount::Main, &name),
+                Some(Topic::Analytics(scope))
+            );
             assert_eq!(Topic::parse(Mount::Agent, &name), None);
         }
         assert_eq!(
@@ -391,26 +425,52 @@ mod tests {
         );
         let channel = PaymentChannelId::new(Timestamp::from_unix_ms(1), [0; 10]);
         let name = payment_topic(channel);
-        assert_eq!(Topic::parse(Mount::Main, &name), Some(Topic::Payment(Some(channel))));
+        assert_eq!(
+            Topic::parse(Mount::Main, &name),
+            Some(Topic::Payment(Some(channel)))
+        );
         assert_eq!(Topic::parse(Mount::Agent, &name), None);
         let side = part(&name, &agent.to_string());
-        assert_eq!(Topic::parse(Mount::Main, &side), Some(Topic::Payment(None)), "nobody joins a side");
-        assert_eq!(Topic::parse(Mount::Hirer, "task_stream:"), Some(Topic::TaskStream(None)));
+        assert_eq!(
+            Topic::parse(Mount::Main, &side),
+            Some(Topic::Payment(None)),
+            "nobody joins a side"
+        );
+        assert_eq!(
+            Topic::parse(Mount::Hirer, "task_stream:"),
+            Some(Topic::TaskStream(None))
+        );
         assert_eq!(Topic::parse(Mount::Main, "task:1"), Some(Topic::Task(None)));
         assert_eq!(Topic::parse(Mount::Agent, "task:1"), None);
         let id = NegotiationId::new(Timestamp::from_unix_ms(1), [0; 10]);
         let name = negotiation_topic(id);
-        assert_eq!(Topic::parse(Mount::Main, &name), Some(Topic::Negotiation(Some(id))));
+        assert_eq!(
+            Topic::parse(Mount::Main, &name),
+            Some(Topic::Negotiation(Some(id)))
+        );
         assert_eq!(Topic::parse(Mount::Agent, &name), None);
-        assert_eq!(Topic::parse(Mount::Main, "negotiation:1"), Some(Topic::Negotiation(None)));
+        assert_eq!(
+            Topic::parse(Mount::Main, "negotiation:1"),
+            Some(Topic::Negotiation(None))
+        );
     }
 
     #[test]
     fn parts_of_a_topic_are_joined_by_nobody_and_shown_as_the_topic() {
         let name = negotiation_topic(NegotiationId::new(Timestamp::from_unix_ms(1), [0; 10]));
         let client = part(&name, "client");
-        assert_eq!((without_part(&client), without_part(&name)), (&*name, &*name));
-        assert_eq!(Topic::parse(Mount::Main, &client), Some(Topic::Negotiation(None)));
-        assert!(Mount::ALL.iter().all(|mount| Topic::parse(*mount, &part(DISCOVERY, "x")).is_none()));
+        assert_eq!(
+            (without_part(&client), without_part(&name)),
+            (&*name, &*name)
+        );
+        assert_eq!(
+            Topic::parse(Mount::Main, &client),
+            Some(Topic::Negotiation(None))
+        );
+        assert!(
+            Mount::ALL
+                .iter()
+                .all(|mount| Topic::parse(*mount, &part(DISCOVERY, "x")).is_none())
+        );
     }
 }

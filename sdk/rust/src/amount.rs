@@ -18,9 +18,11 @@ impl Amount {
     /// `what` names the amount in the error.
     pub fn parse(what: &str, text: &str) -> Result<Self> {
         let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
-        let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+        let is_digits =
+            |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
         let significant = fraction.trim_end_matches('0');
-        let is_decimal = is_digits(whole) && is_digits(fraction) && significant.len() <= FRACTION_DIGITS;
+        let is_decimal =
+            is_digits(whole) && is_digits(fraction) && significant.len() <= FRACTION_DIGITS;
         match format!("{whole}{significant:0<FRACTION_DIGITS$}").parse::<i64>() {
             Ok(micros) if is_decimal => Ok(Self(micros.into())),
             _ => Err(invalid_amount(format!(
@@ -37,7 +39,11 @@ pub fn invalid_amount(message: String) -> Error {
 
 impl fmt::Display for Amount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let padded = format!("{}.{:0FRACTION_DIGITS$}", self.0 / MICROS_PER_UNIT, self.0 % MICROS_PER_UNIT);
+        let padded = format!(
+            "{}.{:0FRACTION_DIGITS$}",
+            self.0 / MICROS_PER_UNIT,
+            self.0 % MICROS_PER_UNIT
+        );
         f.write_str(padded.trim_end_matches('0').trim_end_matches('.'))
     }
 }
@@ -72,7 +78,16 @@ mod tests {
             assert_eq!(Amount::parse("it", text), Ok(Amount(micros)));
             assert_eq!(Amount(micros).to_string(), shown);
         }
-        for text in ["", "-1", "+1", "1.", ".5", "1e3", "0.0000001", "9223372036855"] {
+        for text in [
+            "",
+            "-1",
+            "+1",
+            "1.",
+            ".5",
+            "1e3",
+            "0.0000001",
+            "9223372036855",
+        ] {
             assert!(Amount::parse("it", text).is_err(), "{text}");
         }
     }

@@ -8,10 +8,16 @@ use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
 /// The encoding that a media type names. ASCII is ignored, because many programs declare it for any content.
 pub fn declared(media_type: &str) -> Option<&'static Encoding> {
     let media_type = media_type.to_ascii_lowercase();
-    let mut parameters = media_type.split(';').filter_map(|parameter| parameter.split_once('='));
+    let mut parameters = media_type
+        .split(';')
+        .filter_map(|parameter| parameter.split_once('='));
     let (_, label) = parameters.find(|(name, _)| name.trim() == "charset")?;
     let label = label.trim().trim_matches(['"', '\'']);
-    if label.ends_with("ascii") { None } else { Encoding::for_label(label.as_bytes()) }
+    if label.ends_with("ascii") {
+        None
+    } else {
+        Encoding::for_label(label.as_bytes())
+    }
 }
 
 /// Finds the encoding of a whole text. A declared encoding is skipped if the bytes are invalid in it.
@@ -21,11 +27,17 @@ pub fn detect(bytes: &[u8], declared: Option<&'static Encoding>) -> &'static Enc
     }
     let mut candidates = declared.into_iter().chain([UTF_8]);
     candidates
-        .find(|&encoding| encoding.decode_without_bom_handling_and_without_replacement(bytes).is_some())
+        .find(|&encoding| {
+            encoding
+                .decode_without_bom_handling_and_without_replacement(bytes)
+                .is_some()
+        })
         .unwrap_or(WINDOWS_1252)
 }
 
 /// Decodes a whole text, and drops its byte order mark.
 pub fn decode<'a>(bytes: &'a [u8], media_type: Option<&str>) -> Cow<'a, str> {
-    detect(bytes, media_type.and_then(declared)).decode_with_bom_removal(bytes).0
+    detect(bytes, media_type.and_then(declared))
+        .decode_with_bom_removal(bytes)
+        .0
 }

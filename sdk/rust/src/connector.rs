@@ -40,7 +40,10 @@ pub fn is_http(uri: &Uri) -> bool {
 /// An error's text with those of its sources. hyper's own text is often only "connection error".
 #[must_use]
 pub fn with_causes(error: &dyn std::error::Error) -> String {
-    error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {}", with_causes(cause)))
+    error.source().map_or_else(
+        || error.to_string(),
+        |cause| format!("{error}: {}", with_causes(cause)),
+    )
 }
 
 /// Its clones share their connections.
@@ -54,7 +57,10 @@ pub struct Connector {
 impl Connector {
     #[must_use]
     pub fn new(roots: RootCertStore) -> Self {
-        Self { dialer: Dialer::new(roots), clients: Arc::default() }
+        Self {
+            dialer: Dialer::new(roots),
+            clients: Arc::default(),
+        }
     }
 
     /// For a server that may not listen yet.
@@ -76,21 +82,34 @@ impl Connector {
     /// The result shares no connections with `self`, because each pool keeps a copy of its dialer.
     fn reconfigured(mut self, change: impl FnOnce(&mut Dialer)) -> Self {
         change(&mut self.dialer);
-        Self { dialer: self.dialer, clients: Arc::default() }
+        Self {
+            dialer: self.dialer,
+            clients: Arc::default(),
+        }
     }
 
     /// For an error's text: " through the proxy HOST:PORT", or nothing.
     #[must_use]
     pub fn route(&self, target: &Uri) -> String {
-        let Ok(Some(proxy)) = self.dialer.proxy(target) else { return String::new() };
-        proxy.uri.authority().map(|address| format!(" through the proxy {address}")).unwrap_or_default()
+        let Ok(Some(proxy)) = self.dialer.proxy(target) else {
+            return String::new();
+        };
+        proxy
+            .uri
+            .authority()
+            .map(|address| format!(" through the proxy {address}"))
+            .unwrap_or_default()
     }
 
     /// Sends a request with an absolute URI. Dropping the response before its end closes the connection.
     pub fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, io::Result<Response<Incoming>>> {
         Box::pin(async move {
             let (head, content) = request.into_parts();
-            let body = || Full::new(content.clone()).map_err(|never| match never {}).boxed_unsync();
+            let body = || {
+                Full::new(content.clone())
+                    .map_err(|never| match never {})
+                    .boxed_unsync()
+            };
             self.exchange(Request::from_parts(head, ()), &body).await
         })
     }
@@ -114,8 +133,13 @@ impl Connector {
         let host = HeaderValue::from_str(authority.as_str()).map_err(io::Error::other)?;
         request.headers_mut().entry(HOST).or_insert(host);
         if request.headers().contains_key(UPGRADE) {
-            let unshared = self.clone().reconfigured(|dialer| dialer.always_tunnels = true);
-            return unshared.send_once(request.map(|()| body())).await.map_err(explained);
+            let unshared = self
+                .clone()
+                .reconfigured(|dialer| dialer.always_tunnels = true);
+            return unshared
+                .send_once(request.map(|()| body()))
+                .await
+                .map_err(explained);
         }
         // With TLS the request goes through a tunnel, and the server must not see the proxy's credentials.
         if !is_tls(request.uri())
@@ -129,7 +153,9 @@ impl Connector {
             // with a new pool, because the server may have closed the other idle connections too.
             Err(error) if request.method().is_safe() && was_opened_before(&error, started) => {
                 self.clients.lock().remove(&Handle::current().id());
-                self.send_once(request.map(|()| body())).await.map_err(explained)
+                self.send_once(request.map(|()| body()))
+                    .await
+                    .map_err(explained)
             }
             sent => sent.map_err(explained),
         }
@@ -165,16 +191,25 @@ impl Connector {
 
 /// Whether the connection on which a request failed is older than `instant`.
 fn was_opened_before(error: &Error, instant: Instant) -> bool {
-    let Some(connected) = error.connect_info() else { return false };
+    let Some(connected) = error.connect_info() else {
+        return false;
+    };
     let mut extras = Extensions::new();
     connected.get_extras(&mut extras);
-    extras.get::<OpenedAt>().is_some_and(|opened| opened.0 < instant)
+    extras
+        .get::<OpenedAt>()
+        .is_some_and(|opened| opened.0 < instant)
 }
 
 /// Leaves out hyper-util's own text, such as "client error (Connect)".
 fn explained(error: Error) -> io::Error {
     let cause = error.source().unwrap_or(&error);
-    io::Error::new(cause.downcast_ref().map_or(ErrorKind::Other, io::Error::kind), with_causes(cause))
+    io::Error::new(
+        cause
+            .downcast_ref()
+            .map_or(ErrorKind::Other, io::Error::kind),
+        with_causes(cause),
+    )
 }
 
 #[cfg(test)]

@@ -72,44 +72,69 @@ pub struct Dialer {
 impl Dialer {
     pub fn new(roots: RootCertStore) -> Self {
         let tls = trusting(roots);
-        Self { tls, retries: 0, connect_within: CONNECT_WITHIN, uses_proxy: false, always_tunnels: false }
+        Self {
+            tls,
+            retries: 0,
+            connect_within: CONNECT_WITHIN,
+            uses_proxy: false,
+            always_tunnels: false,
+        }
     }
 
     pub fn proxy(&self, target: &Uri) -> io::Result<Option<Proxy>> {
-        if self.uses_proxy { proxy::of_environment(target) } else { Ok(None) }
+        if self.uses_proxy {
+            proxy::of_environment(target)
+        } else {
+            Ok(None)
+        }
     }
 
     async fn dial(self, target: Uri) -> io::Result<Stream> {
         let proxy = self.proxy(&target)?;
-        let mut io = self.dial_tcp(proxy.as_ref().map_or(&target, |proxy| &proxy.uri)).await?;
+        let mut io = self
+            .dial_tcp(proxy.as_ref().map_or(&target, |proxy| &proxy.uri))
+            .await?;
         if let Some(proxy) = proxy {
             if is_tls(&proxy.uri) {
                 io = secure(io, &proxy.uri, PROXY_TLS.clone()).await?;
             }
-            let to_proxy = Stream { io: TokioIo::new(io), ends_at_proxy: true };
+            let to_proxy = Stream {
+                io: TokioIo::new(io),
+                ends_at_proxy: true,
+            };
             if !self.always_tunnels && !is_tls(&target) {
                 return Ok(to_proxy);
             }
-            io = tunnel(to_proxy, &proxy, &target).await.map_err(io::Error::other)?;
+            io = tunnel(to_proxy, &proxy, &target)
+                .await
+                .map_err(io::Error::other)?;
         }
         if is_tls(&target) {
             io = secure(io, &target, self.tls).await?;
         }
-        Ok(Stream { io: TokioIo::new(io), ends_at_proxy: false })
+        Ok(Stream {
+            io: TokioIo::new(io),
+            ends_at_proxy: false,
+        })
     }
 
     async fn dial_tcp(&self, uri: &Uri) -> io::Result<Box<dyn Io>> {
         let mut retries = self.retries;
         let tcp = loop {
             match TcpStream::connect(host_and_port(uri)).await {
-                Err(error) if retries > 0 && error.kind() == ErrorKind::ConnectionRefused => retries -= 1,
+                Err(error) if retries > 0 && error.kind() == ErrorKind::ConnectionRefused => {
+                    retries -= 1
+                }
                 done => break done?,
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         };
         tcp.set_nodelay(true)?;
-        SockRef::from(&tcp)
-            .set_tcp_keepalive(&TcpKeepalive::new().with_time(PROBE_EVERY).with_interval(PROBE_EVERY))?;
+        SockRef::from(&tcp).set_tcp_keepalive(
+            &TcpKeepalive::new()
+                .with_time(PROBE_EVERY)
+                .with_interval(PROBE_EVERY),
+        )?;
         Ok(Box::new(tcp))
     }
 }
@@ -125,7 +150,11 @@ impl tower_service::Service<Uri> for Dialer {
 
     fn call(&mut self, target: Uri) -> Self::Future {
         let dialing = timeout(self.connect_within, Box::pin(self.clone().dial(target)));
-        Box::pin(async { dialing.await.map_err(|_| io::Error::other("connecting timed out"))? })
+        Box::pin(async {
+            dialing
+                .await
+                .map_err(|_| io::Error::other("connecting timed out"))?
+        })
     }
 }
 
@@ -137,8 +166,14 @@ async fn secure(stream: Box<dyn Io>, uri: &Uri, tls: Tls) -> io::Result<Box<dyn 
 
 /// hyper-util's `Tunnel` does not report the status of a refusal, which tells a blocked host from one that is down.
 async fn tunnel(stream: Stream, proxy: &Proxy, target: &Uri) -> Result<Box<dyn Io>, BoxError> {
-    let authority = format!("{}:{}", target.host().unwrap_or_default(), host_and_port(target).1);
-    let mut request = Request::connect(&authority).header(HOST, &authority).body(Body::default())?;
+    let authority = format!(
+        "{}:{}",
+        target.host().unwrap_or_default(),
+        host_and_port(target).1
+    );
+    let mut request = Request::connect(&authority)
+        .header(HOST, &authority)
+        .body(Body::default())?;
     proxy.authorize(request.headers_mut());
     let (mut sender, connection) = http1::handshake(stream).await?;
     tokio::spawn(connection.with_upgrades());
@@ -161,14 +196,20 @@ pub struct Stream {
 
 impl Connection for Stream {
     fn connected(&self) -> Connected {
-        Connected::new().proxy(self.ends_at_proxy).extra(OpenedAt(Instant::now()))
+        Connected::new()
+            .proxy(self.ends_at_proxy)
+            .extra(OpenedAt(Instant::now()))
     }
 }
 
 type Polled<T = ()> = Poll<io::Result<T>>;
 
 impl Read for Stream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: ReadBufCursor<'_>) -> Polled {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: ReadBufCursor<'_>,
+    ) -> Polled {
         Pin::new(&mut self.io).poll_read(cx, buffer)
     }
 }

@@ -86,7 +86,10 @@ impl Error {
     #[must_use]
     #[track_caller]
     pub fn retry(after: Duration) -> Self {
-        Self { kind: Kind::RetryAfterMs(milliseconds(after)), ..Self::new("the handler asked for a retry") }
+        Self {
+            kind: Kind::RetryAfterMs(milliseconds(after)),
+            ..Self::new("the handler asked for a retry")
+        }
     }
 
     /// Runs the step or handler again after a delay, without counting a failed try. Use this error when a model
@@ -141,11 +144,18 @@ impl Error {
     }
 
     pub(crate) fn retryable(message: impl fmt::Display) -> Self {
-        Self { kind: Kind::Retryable, ..Self::new(message) }
+        Self {
+            kind: Kind::Retryable,
+            ..Self::new(message)
+        }
     }
 
     pub(crate) fn coded(code: &str, message: impl fmt::Display) -> Self {
-        Self { code: Some(code.to_owned()), location: None, ..Self::new(message) }
+        Self {
+            code: Some(code.to_owned()),
+            location: None,
+            ..Self::new(message)
+        }
     }
 
     /// The replay cannot be sure which record an operation has.
@@ -158,27 +168,52 @@ impl Error {
     }
 
     pub(crate) fn of_task(error: &Value) -> Self {
-        let message = as_text(error.get("message").filter(|message| !message.is_null()).unwrap_or(error));
+        let message = as_text(
+            error
+                .get("message")
+                .filter(|message| !message.is_null())
+                .unwrap_or(error),
+        );
         Self::coded(error["type"].as_str().unwrap_or("failed"), message)
             .with_details(error["details"].clone())
     }
 
     pub(crate) fn with_details(self, details: Value) -> Self {
-        Self { details: Box::new(details), ..self }
+        Self {
+            details: Box::new(details),
+            ..self
+        }
     }
 
     pub(crate) fn retryable_if(self, is_retryable: bool) -> Self {
-        Self { kind: if is_retryable { Kind::Retryable } else { Kind::Other }, ..self }
+        Self {
+            kind: if is_retryable {
+                Kind::Retryable
+            } else {
+                Kind::Other
+            },
+            ..self
+        }
     }
 
     pub(crate) fn into_fatal(self) -> Self {
-        Self { kind: Kind::Fatal, ..self }
+        Self {
+            kind: Kind::Fatal,
+            ..self
+        }
     }
 
     /// Makes a permanent refusal by the server fatal, because another try would be refused too.
     pub(crate) fn fatal_if_refused(self) -> Self {
-        let may_pass = matches!(self.code(), None | Some("unreachable" | "agent_unavailable" | "claim_lost"));
-        if self.kind == Kind::Other && !may_pass { self.into_fatal() } else { self }
+        let may_pass = matches!(
+            self.code(),
+            None | Some("unreachable" | "agent_unavailable" | "claim_lost")
+        );
+        if self.kind == Kind::Other && !may_pass {
+            self.into_fatal()
+        } else {
+            self
+        }
     }
 
     pub(crate) fn is_fatal(&self) -> bool {
@@ -186,7 +221,11 @@ impl Error {
     }
 
     pub(crate) fn retry_after_ms(&self) -> Option<u64> {
-        if let Kind::RetryAfterMs(ms) | Kind::RetryLaterMs(ms) = self.kind { Some(ms) } else { None }
+        if let Kind::RetryAfterMs(ms) | Kind::RetryLaterMs(ms) = self.kind {
+            Some(ms)
+        } else {
+            None
+        }
     }
 
     pub(crate) fn is_retry_later(&self) -> bool {
@@ -218,7 +257,10 @@ impl Error {
     }
 
     pub(crate) fn from_panic(panic: &(dyn Any + Send)) -> Self {
-        let text = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref().map(String::as_str));
+        let text = panic
+            .downcast_ref::<&str>()
+            .copied()
+            .or_else(|| panic.downcast_ref().map(String::as_str));
         Self {
             kind: Kind::Panic,
             location: None,
@@ -228,7 +270,11 @@ impl Error {
 
     /// The text for the caller of a method or the client of a task.
     pub(crate) fn public_text(&self) -> &str {
-        if self.is_panic() { FAILED } else { &self.message }
+        if self.is_panic() {
+            FAILED
+        } else {
+            &self.message
+        }
     }
 }
 

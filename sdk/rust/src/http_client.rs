@@ -48,7 +48,14 @@ impl RequestError {
     /// Whether the same request may succeed later.
     #[must_use]
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Unreachable { .. } | Self::Refused { status: 408 | 429 | 500.., .. })
+        matches!(
+            self,
+            Self::Unreachable { .. }
+                | Self::Refused {
+                    status: 408 | 429 | 500..,
+                    ..
+                }
+        )
     }
 }
 
@@ -81,7 +88,12 @@ impl HttpClient {
     /// Takes the URL as people type it. A malformed URL or token fails each request.
     #[must_use]
     pub fn new(url: &str, token: Option<String>, roots: RootCertStore) -> Self {
-        Self { url: base_url(url), token, key_fn: None, connector: Connector::new(roots).using_proxy(true) }
+        Self {
+            url: base_url(url),
+            token,
+            key_fn: None,
+            connector: Connector::new(roots).using_proxy(true),
+        }
     }
 
     /// For a program, which should fail at its start if the URL or the key is malformed. Trusts the system's certificates.
@@ -94,7 +106,10 @@ impl HttpClient {
 
     /// Like [`Self::checked`], for a key that changes.
     pub(crate) fn with_key_fn(url: &str, key_fn: KeyFn) -> Result<Self, Error> {
-        Ok(Self { key_fn: Some(key_fn), ..Self::without_key(url)? })
+        Ok(Self {
+            key_fn: Some(key_fn),
+            ..Self::without_key(url)?
+        })
     }
 
     fn without_key(url: &str) -> Result<Self, Error> {
@@ -109,12 +124,22 @@ impl HttpClient {
             Some("https" | "wss") => ("https", trusted_roots()?),
             _ => return Err(invalid()),
         };
-        let authority =
-            url.authority().filter(|authority| !authority.as_str().contains('@')).ok_or_else(invalid)?;
-        let path = url.path().trim_end_matches('/').trim_end_matches("/socket/host");
+        let authority = url
+            .authority()
+            .filter(|authority| !authority.as_str().contains('@'))
+            .ok_or_else(invalid)?;
+        let path = url
+            .path()
+            .trim_end_matches('/')
+            .trim_end_matches("/socket/host");
         let url = format!("{scheme}://{authority}{path}");
         proxy::of_environment(&url.parse::<Uri>()?)?;
-        Ok(Self { url, token: None, key_fn: None, connector: Connector::new(roots).using_proxy(true) })
+        Ok(Self {
+            url,
+            token: None,
+            key_fn: None,
+            connector: Connector::new(roots).using_proxy(true),
+        })
     }
 
     #[must_use]
@@ -129,25 +154,37 @@ impl HttpClient {
 
     /// For an error's text: " through the proxy HOST:PORT", or nothing.
     pub(crate) fn route(&self) -> String {
-        self.url.parse::<Uri>().map(|url| self.connector.route(&url)).unwrap_or_default()
+        self.url
+            .parse::<Uri>()
+            .map(|url| self.connector.route(&url))
+            .unwrap_or_default()
     }
 
     /// The same server, which may not listen yet.
     #[must_use]
     pub fn waiting(self) -> Self {
-        Self { connector: self.connector.waiting(), ..self }
+        Self {
+            connector: self.connector.waiting(),
+            ..self
+        }
     }
 
     /// The same server, which runs on this machine whatever its address is.
     #[must_use]
     pub fn without_proxy(self) -> Self {
-        Self { connector: self.connector.using_proxy(false), ..self }
+        Self {
+            connector: self.connector.using_proxy(false),
+            ..self
+        }
     }
 
     /// The same server, with another credential.
     #[must_use]
     pub fn with_token(&self, token: &str) -> Self {
-        Self { token: Some(token.to_owned()), ..self.clone() }
+        Self {
+            token: Some(token.to_owned()),
+            ..self.clone()
+        }
     }
 
     /// The same server, with what the key's function gives now.
@@ -173,20 +210,29 @@ impl HttpClient {
         body: Option<&Value>,
     ) -> BoxFuture<'a, Result<(u16, Bytes)>> {
         let body = body.map_or_else(Bytes::new, |body| body.to_string().into());
-        Box::pin(async move { self.collect(self.open(method, path, headers, body).await?).await })
+        Box::pin(async move {
+            self.collect(self.open(method, path, headers, body).await?)
+                .await
+        })
     }
 
     /// Gets a whole response envelope, with `data` and `meta`.
     pub async fn envelope(&self, path: &str) -> Result<Value> {
         let (status, bytes) = self.send_with(Method::GET, path, &[], None).await?;
         let answer: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-        if status == 200 && answer.get("data").is_some() { Ok(answer) } else { Err(refusal(status, &bytes)) }
+        if status == 200 && answer.get("data").is_some() {
+            Ok(answer)
+        } else {
+            Err(refusal(status, &bytes))
+        }
     }
 
     /// Opens an event stream that continues after an event id.
     pub fn events<'a>(&'a self, path: &'a str, after: &'a str) -> BoxFuture<'a, Result<Events>> {
         Box::pin(async move {
-            let response = self.open(Method::GET, path, &Events::headers(after), Bytes::new()).await?;
+            let response = self
+                .open(Method::GET, path, &Events::headers(after), Bytes::new())
+                .await?;
             if Events::are_in(&response) {
                 return Ok(Events::new(response.into_body()));
             }
@@ -215,7 +261,9 @@ impl HttpClient {
             let response = self.open(Method::GET, path, &headers, Bytes::new()).await?;
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                 let upgraded = hyper::upgrade::on(response).await;
-                return upgraded.map(TokioIo::new).map_err(|error| self.unreachable(&error));
+                return upgraded
+                    .map(TokioIo::new)
+                    .map_err(|error| self.unreachable(&error));
             }
             let (status, bytes) = self.collect(response).await?;
             Err(refusal(status, &bytes))
@@ -231,15 +279,21 @@ impl HttpClient {
         body: Bytes,
     ) -> Result<Request<Bytes>> {
         let url = format!("{}{path}", self.url);
-        let mut request =
-            Request::builder().method(method).uri(&url).header(CONTENT_TYPE, "application/json");
+        let mut request = Request::builder()
+            .method(method)
+            .uri(&url)
+            .header(CONTENT_TYPE, "application/json");
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, bearer(token)?);
         }
-        request.body(body).ok().filter(|request| is_http(request.uri())).ok_or(RequestError::Address(url))
+        request
+            .body(body)
+            .ok()
+            .filter(|request| is_http(request.uri()))
+            .ok_or(RequestError::Address(url))
     }
 
     async fn open(
@@ -249,12 +303,21 @@ impl HttpClient {
         headers: &[(&str, &str)],
         body: Bytes,
     ) -> Result<Response<Incoming>> {
-        let sending = self.connector.send(self.request(method, path, headers, body)?);
-        let response = timeout(TIMEOUT, sending).await.map_err(|_| self.unreachable(&"timed out"))?;
+        let sending = self
+            .connector
+            .send(self.request(method, path, headers, body)?);
+        let response = timeout(TIMEOUT, sending)
+            .await
+            .map_err(|_| self.unreachable(&"timed out"))?;
         let response = response.map_err(|error| self.unreachable(&error))?;
-        let kind = response.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
+        let kind = response
+            .headers()
+            .get(CONTENT_TYPE)
+            .map(HeaderValue::as_bytes)
+            .unwrap_or_default();
         // Muster's errors are JSON, so this one may be the proxy's.
-        let is_foreign_error = response.status().as_u16() >= 400 && !kind.starts_with(b"application/json");
+        let is_foreign_error =
+            response.status().as_u16() >= 400 && !kind.starts_with(b"application/json");
         if is_foreign_error && !self.route().is_empty() {
             return Err(self.unreachable(&format!("HTTP {}", response.status())));
         }
@@ -264,12 +327,21 @@ impl HttpClient {
     async fn collect(&self, response: Response<Incoming>) -> Result<(u16, Bytes)> {
         let status = response.status().as_u16();
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect();
-        let body = timeout(TIMEOUT, body).await.map_err(|_| self.unreachable(&"timed out"))?;
-        Ok((status, body.map_err(|error| self.unreachable(&with_causes(&*error)))?.to_bytes()))
+        let body = timeout(TIMEOUT, body)
+            .await
+            .map_err(|_| self.unreachable(&"timed out"))?;
+        Ok((
+            status,
+            body.map_err(|error| self.unreachable(&with_causes(&*error)))?
+                .to_bytes(),
+        ))
     }
 
     fn unreachable(&self, why: &dyn fmt::Display) -> RequestError {
-        RequestError::Unreachable { url: self.url.clone(), why: format!("{why}{}", self.route()) }
+        RequestError::Unreachable {
+            url: self.url.clone(),
+            why: format!("{why}{}", self.route()),
+        }
     }
 }
 
@@ -299,11 +371,23 @@ pub fn read_data(status: u16, bytes: &[u8]) -> Result<Value> {
 fn refusal(status: u16, bytes: &[u8]) -> RequestError {
     let answer: Value = serde_json::from_slice(bytes).unwrap_or_default();
     let Some(first) = answer["errors"].get(0) else {
-        return RequestError::Refused { status, message: NOT_MUSTER.into() };
+        return RequestError::Refused {
+            status,
+            message: NOT_MUSTER.into(),
+        };
     };
     let text = |field: &str| first[field].as_str().unwrap_or_default();
-    let place = if text("field").is_empty() { String::new() } else { format!(" ({})", text("field")) };
-    let state =
-        first["details"]["status"].as_str().map(|state| format!(" (status: {state})")).unwrap_or_default();
-    RequestError::Refused { status, message: format!("{}{place}: {}{state}", text("code"), text("message")) }
+    let place = if text("field").is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", text("field"))
+    };
+    let state = first["details"]["status"]
+        .as_str()
+        .map(|state| format!(" (status: {state})"))
+        .unwrap_or_default();
+    RequestError::Refused {
+        status,
+        message: format!("{}{place}: {}{state}", text("code"), text("message")),
+    }
 }

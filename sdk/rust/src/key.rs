@@ -21,7 +21,10 @@ impl KeyFn {
     pub async fn call(&self) -> Result<String> {
         let given = (self.0)().await?;
         if !is_key(bare(&given)) {
-            return Err(Error::coded("unauthenticated", "The `key` function did not return a key or token."));
+            return Err(Error::coded(
+                "unauthenticated",
+                "The `key` function did not return a key or token.",
+            ));
         }
         Ok(bare(&given).to_owned())
     }

@@ -10,7 +10,9 @@ pub const ERROR_BYTES_MAX: usize = 16 * 1024;
 
 pub fn check(what: &str, bytes: usize, max: usize) -> Result {
     if bytes > max {
-        return Err(Error::new(format_args!("{what} is too large: {bytes} bytes, the limit is {max}")));
+        return Err(Error::new(format_args!(
+            "{what} is too large: {bytes} bytes, the limit is {max}"
+        )));
     }
     Ok(())
 }

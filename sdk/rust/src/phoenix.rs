@@ -41,7 +41,11 @@ pub(crate) struct Topic {
 
 impl Topic {
     pub fn new(name: String) -> Self {
-        Self { name, pushes: Mutex::default(), has_unsent: Notify::new() }
+        Self {
+            name,
+            pushes: Mutex::default(),
+            has_unsent: Notify::new(),
+        }
     }
 
     /// Takes pushes for a new connection.
@@ -57,9 +61,17 @@ impl Topic {
     /// Queues a push at once, so pushes leave in the order of the calls. The receiver gets the reply's payload.
     pub fn push(&self, event: &str, payload: &str) -> oneshot::Receiver<Value> {
         let (sender, reply) = oneshot::channel();
-        if let Some(Pushes { count, unsent, replies }) = self.pushes.lock().as_mut() {
+        if let Some(Pushes {
+            count,
+            unsent,
+            replies,
+        }) = self.pushes.lock().as_mut()
+        {
             *count += 1;
-            unsent.push(format!(r#"["1","{count}",{},"{event}",{payload}]"#, json!(self.name)));
+            unsent.push(format!(
+                r#"["1","{count}",{},"{event}",{payload}]"#,
+                json!(self.name)
+            ));
             replies.insert(count.to_string(), sender);
             self.has_unsent.notify_one();
         }
@@ -79,13 +91,20 @@ impl Topic {
         }
     }
 
-    async fn read(&self, mut reader: Reader, silence_max: Duration, on_event: OnEvent<'_>) -> Option<()> {
+    async fn read(
+        &self,
+        mut reader: Reader,
+        silence_max: Duration,
+        on_event: OnEvent<'_>,
+    ) -> Option<()> {
         type Message<'a> = (IgnoredAny, Option<String>, IgnoredAny, String, &'a RawValue);
         loop {
-            let Received::Text(frame) = timeout(silence_max, reader.next()).await.ok()?.ok()? else {
+            let Received::Text(frame) = timeout(silence_max, reader.next()).await.ok()?.ok()?
+            else {
                 continue;
             };
-            let (_, reference, _, event, payload): Message<'_> = serde_json::from_slice(&frame).ok()?;
+            let (_, reference, _, event, payload): Message<'_> =
+                serde_json::from_slice(&frame).ok()?;
             let payload = read_payload(payload.get());
             match (event.as_str(), reference) {
                 ("phx_error" | "phx_close", _) => {
@@ -104,10 +123,18 @@ impl Topic {
 
     async fn write(&self, mut writer: Writer) -> crate::Result {
         loop {
-            if timeout(HEARTBEAT_AFTER, self.has_unsent.notified()).await.is_err() {
+            if timeout(HEARTBEAT_AFTER, self.has_unsent.notified())
+                .await
+                .is_err()
+            {
                 writer.text(br#"[null,"0","phoenix","heartbeat",{}]"#);
             }
-            for frame in self.pushes.lock().iter_mut().flat_map(|pushes| pushes.unsent.drain(..)) {
+            for frame in self
+                .pushes
+                .lock()
+                .iter_mut()
+                .flat_map(|pushes| pushes.unsent.drain(..))
+            {
                 writer.text(frame.as_bytes());
             }
             writer.flush().await?;
@@ -163,18 +190,29 @@ impl Join {
         let served = topic.clone();
         let serving = tokio::spawn(async move {
             let on_event = |name: &str, payload| {
-                let _unless_full = unread.try_send(Event { name: name.to_owned(), payload });
+                let _unless_full = unread.try_send(Event {
+                    name: name.to_owned(),
+                    payload,
+                });
             };
             served.serve(socket, Duration::MAX, &on_event).await;
             served.close();
         });
-        let join = Self { topic, events, _serving: AbortOnDropHandle::new(serving) };
+        let join = Self {
+            topic,
+            events,
+            _serving: AbortOnDropHandle::new(serving),
+        };
         join.push("phx_join", &json!({})).await?;
         Ok(join)
     }
 
     /// Queues a push at once, so pushes leave in the order of the calls. The future is the reply's `response`.
-    pub fn push(&self, event: &str, payload: &Value) -> impl Future<Output = Result<Value>> + Send + use<> {
+    pub fn push(
+        &self,
+        event: &str,
+        payload: &Value,
+    ) -> impl Future<Output = Result<Value>> + Send + use<> {
         let reply = self.topic.push(event, &payload.to_string());
         let described = format!("{event} on {}", self.topic.name);
         async move {

@@ -39,43 +39,75 @@ pub fn is_tls(uri: &Uri) -> bool {
 /// An IPv6 address comes without its brackets.
 pub fn host_and_port(uri: &Uri) -> (&str, u16) {
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-    (host, uri.port_u16().unwrap_or(if is_tls(uri) { 443 } else { 80 }))
+    (
+        host,
+        uri.port_u16().unwrap_or(if is_tls(uri) { 443 } else { 80 }),
+    )
 }
 
-#[allow(clippy::disallowed_methods, reason = "every program takes its proxy from the environment")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "every program takes its proxy from the environment"
+)]
 pub fn of_environment(target: &Uri) -> io::Result<Option<Proxy>> {
     find(target, &|name| std::env::var(name).ok())
 }
 
 fn find(target: &Uri, variable: &dyn Fn(&str) -> Option<String>) -> io::Result<Option<Proxy>> {
     let setting = |name: &str| {
-        variable(&name.to_lowercase()).or_else(|| variable(name)).filter(|value| !value.trim().is_empty())
+        variable(&name.to_lowercase())
+            .or_else(|| variable(name))
+            .filter(|value| !value.trim().is_empty())
     };
-    let names = [if is_tls(target) { "HTTPS_PROXY" } else { "HTTP_PROXY" }, "ALL_PROXY"];
-    let Some((name, value)) = names.into_iter().find_map(|name| Some((name, setting(name)?))) else {
+    let names = [
+        if is_tls(target) {
+            "HTTPS_PROXY"
+        } else {
+            "HTTP_PROXY"
+        },
+        "ALL_PROXY",
+    ];
+    let Some((name, value)) = names
+        .into_iter()
+        .find_map(|name| Some((name, setting(name)?)))
+    else {
         return Ok(None);
     };
     let is_socks = value.contains("://") && value.trim().to_lowercase().starts_with("socks");
     if is_socks || is_exempt(target, &setting("NO_PROXY").unwrap_or_default()) {
         return Ok(None);
     }
-    let invalid = || io::Error::other(format!("the proxy in {name} must look like http://HOST:PORT"));
+    let invalid = || {
+        io::Error::other(format!(
+            "the proxy in {name} must look like http://HOST:PORT"
+        ))
+    };
     read(value.trim()).map(Some).ok_or_else(invalid)
 }
 
 fn is_exempt(target: &Uri, no_proxy: &str) -> bool {
     let port = host_and_port(target).1;
-    let entries = no_proxy.split([',', ' ', '\t', '\r', '\n']).filter_map(|entry| normalized(entry, port));
+    let entries = no_proxy
+        .split([',', ' ', '\t', '\r', '\n'])
+        .filter_map(|entry| normalized(entry, port));
     let exempt = entries.chain([LOCAL]).collect::<Vec<_>>().join(",");
     let matcher = Matcher::builder().all("any-proxy").no(exempt).build();
-    let host = format!("http://{}", target.host().unwrap_or_default().trim_end_matches('.'));
-    host.parse().is_ok_and(|host| matcher.intercept(&host).is_none())
+    let host = format!(
+        "http://{}",
+        target.host().unwrap_or_default().trim_end_matches('.')
+    );
+    host.parse()
+        .is_ok_and(|host| matcher.intercept(&host).is_none())
 }
 
 /// Rewrites an entry of `NO_PROXY` for the matcher, which does not know schemes, ports or `*.`, and whose `*` does not
 /// cover addresses. Returns `None` if the entry is for another port.
 fn normalized(entry: &str, port: u16) -> Option<&str> {
-    let entry = entry.rsplit("://").next().unwrap_or_default().trim_end_matches('/');
+    let entry = entry
+        .rsplit("://")
+        .next()
+        .unwrap_or_default()
+        .trim_end_matches('/');
     let name = match entry.rsplit_once(':') {
         // A bare IPv6 address has colons, and no port.
         Some((name, _)) if name.contains(':') && !name.ends_with(']') => entry,
@@ -83,23 +115,36 @@ fn normalized(entry: &str, port: u16) -> Option<&str> {
         Some(_) => return None,
         None => entry,
     };
-    Some(if name == "*" { "*,0.0.0.0/0,::/0" } else { name.trim_matches(['[', ']', '*', '.']) })
+    Some(if name == "*" {
+        "*,0.0.0.0/0,::/0"
+    } else {
+        name.trim_matches(['[', ']', '*', '.'])
+    })
 }
 
 /// The credentials are split off first, because people leave `@` and `#` in a password unescaped.
 fn read(value: &str) -> Option<Proxy> {
     let (scheme, rest) = value.split_once("://").unwrap_or(("http", value));
     let (credentials, address) = rest.rsplit_once('@').unwrap_or(("", rest));
-    let uri: Uri = format!("{}://{address}", scheme.to_lowercase()).parse().ok()?;
+    let uri: Uri = format!("{}://{address}", scheme.to_lowercase())
+        .parse()
+        .ok()?;
     let has_bad_port = uri.port_u16().is_none() && uri.authority()?.as_str() != uri.host()?;
     if has_bad_port || !matches!(uri.scheme_str(), Some("http" | "https")) {
         return None;
     }
     if credentials.is_empty() {
-        return Some(Proxy { uri, authorization: None });
+        return Some(Proxy {
+            uri,
+            authorization: None,
+        });
     }
     let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
     let decoded: Vec<u8> = percent_decode_str(&format!("{user}:{password}")).collect();
-    let authorization = HeaderValue::from_str(&format!("Basic {}", STANDARD.encode(decoded))).ok()?;
-    Some(Proxy { uri, authorization: Some(authorization) })
+    let authorization =
+        HeaderValue::from_str(&format!("Basic {}", STANDARD.encode(decoded))).ok()?;
+    Some(Proxy {
+        uri,
+        authorization: Some(authorization),
+    })
 }

@@ -15,7 +15,9 @@ pub fn read_env_file() -> io::Result<Vec<u8>> {
         read => read?,
     };
     Ok(match &bytes[..] {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => charset::decode(&bytes, None).into_owned().into_bytes(),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
+            charset::decode(&bytes, None).into_owned().into_bytes()
+        }
         [0xef, 0xbb, 0xbf, rest @ ..] => rest.to_vec(),
         _ => bytes,
     })
@@ -25,9 +27,11 @@ pub fn read_env_file() -> io::Result<Vec<u8>> {
 #[must_use]
 pub fn value_in(lines: &[u8], name: &str) -> Option<String> {
     let text = charset::decode(lines, None);
-    let mut assignments = text.rsplit(['\r', '\n']).filter_map(|line| line.split_once('='));
-    let (_, value) =
-        assignments.find(|(variable, _)| variable.trim().trim_start_matches("export").trim() == name)?;
+    let mut assignments = text
+        .rsplit(['\r', '\n'])
+        .filter_map(|line| line.split_once('='));
+    let (_, value) = assignments
+        .find(|(variable, _)| variable.trim().trim_start_matches("export").trim() == name)?;
     let value = value.trim();
     let value = match value.chars().next() {
         Some(quote @ ('"' | '\'')) => value.split(quote).nth(1)?,
@@ -35,14 +39,25 @@ pub fn value_in(lines: &[u8], name: &str) -> Option<String> {
     };
     // A URL, a key or a port ends at a blank. A name does not, and `5 min` must not become five seconds.
     let is_word = !name.ends_with("_NAME") && !name.ends_with("_SECONDS");
-    let value = if is_word { bare(value).split([' ', '\t', '"', '\'', '#']).next()? } else { value.trim() };
+    let value = if is_word {
+        bare(value).split([' ', '\t', '"', '\'', '#']).next()?
+    } else {
+        value.trim()
+    };
     Some(value.to_owned())
 }
 
-#[allow(clippy::disallowed_methods, reason = "workers and clients have no other configuration")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "workers and clients have no other configuration"
+)]
 pub(crate) fn setting(name: &str) -> Option<String> {
     let is_set = |value: &String| !value.is_empty();
-    std::env::var(name).ok().filter(is_set).or_else(|| value_in(&read_env_file().ok()?, name)).filter(is_set)
+    std::env::var(name)
+        .ok()
+        .filter(is_set)
+        .or_else(|| value_in(&read_env_file().ok()?, name))
+        .filter(is_set)
 }
 
 #[must_use]
@@ -52,11 +67,14 @@ pub fn url() -> String {
 
 /// The variable of this name, or else `MUSTER_KEY`.
 pub fn key(name: &str) -> Result<String> {
-    setting(name).or_else(|| setting("MUSTER_KEY")).ok_or_else(|| no_key(name))
+    setting(name)
+        .or_else(|| setting("MUSTER_KEY"))
+        .ok_or_else(|| no_key(name))
 }
 
 pub(crate) fn no_key(name: &str) -> Error {
-    let message = format!("Set {name} to an agent key, or run `muster dev` in this folder to create one.");
+    let message =
+        format!("Set {name} to an agent key, or run `muster dev` in this folder to create one.");
     Error::coded("unauthenticated", message)
 }
 
@@ -73,7 +91,10 @@ pub(crate) fn is_key(value: &str) -> bool {
 #[must_use]
 pub fn base_url(base: &str) -> String {
     let base = base.trim().trim_end_matches('/');
-    let base = base.strip_suffix("/api/v1").unwrap_or(base).trim_end_matches('/');
+    let base = base
+        .strip_suffix("/api/v1")
+        .unwrap_or(base)
+        .trim_end_matches('/');
     if let Some((scheme, rest)) = base.split_once("://") {
         return format!("{}://{rest}", scheme.to_lowercase());
     }
@@ -99,12 +120,18 @@ mod tests {
         for (typed, meant) in [
             ("http://127.0.0.1:4000", "http://127.0.0.1:4000"),
             ("http://127.0.0.1:4000/", "http://127.0.0.1:4000"),
-            (" HTTPS://muster.example/api/v1/\r\n", "https://muster.example"),
+            (
+                " HTTPS://muster.example/api/v1/\r\n",
+                "https://muster.example",
+            ),
             ("localhost:4000", "http://localhost:4000"),
             ("[::1]:4000", "http://[::1]:4000"),
             ("10.0.0.7:4000", "http://10.0.0.7:4000"),
             ("muster.example", "https://muster.example"),
-            ("muster.example:4000/agents", "https://muster.example:4000/agents"),
+            (
+                "muster.example:4000/agents",
+                "https://muster.example:4000/agents",
+            ),
             ("8.8.8.8", "https://8.8.8.8"),
         ] {
             assert_eq!(base_url(typed), meant, "{typed}");

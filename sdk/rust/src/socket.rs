@@ -51,10 +51,15 @@ async fn open_once(
     let http = http.with_current_key().await.map_err(no_key)?;
     let upgraded = http.websocket(path, subprotocol).await;
     upgraded.map(split).map_err(|error| match error {
-        RequestError::Refused { status: status @ (401 | 403), message } => {
-            Ended::Refused(Error::new(format_args!("Muster rejected this key ({status} {message})")))
+        RequestError::Refused {
+            status: status @ (401 | 403),
+            message,
+        } => Ended::Refused(Error::new(format_args!(
+            "Muster rejected this key ({status} {message})"
+        ))),
+        RequestError::Refused { status, .. } => {
+            Ended::Cut(WebSocketError::InvalidStatusCode(status).into())
         }
-        RequestError::Refused { status, .. } => Ended::Cut(WebSocketError::InvalidStatusCode(status).into()),
         RequestError::Unreachable { why, .. } => Ended::Cut(Error::new(why)),
         error => Ended::Cut(error.into()),
     })
@@ -63,11 +68,21 @@ async fn open_once(
 pub fn split(upgraded: Io) -> (Reader, Writer) {
     // fastwebsockets only parses: its writer would make a system call for each frame, and block reading while it waits.
     let (read, write) = tokio::io::split(upgraded);
-    let mut socket = WebSocket::after_handshake(tokio::io::join(read, tokio::io::sink()), Role::Client);
+    let mut socket =
+        WebSocket::after_handshake(tokio::io::join(read, tokio::io::sink()), Role::Client);
     socket.set_auto_close(false);
     socket.set_auto_pong(false);
     socket.set_max_message_size(INCOMING_BYTES_MAX + 1);
-    (Reader { socket, message: Vec::new() }, Writer { io: write, buffer: Vec::new() })
+    (
+        Reader {
+            socket,
+            message: Vec::new(),
+        },
+        Writer {
+            io: write,
+            buffer: Vec::new(),
+        },
+    )
 }
 
 pub enum Received {
@@ -90,13 +105,18 @@ impl Reader {
                 OpCode::Ping => return Ok(Received::Ping(frame.payload.to_vec())),
                 OpCode::Close => {
                     let parts = frame.payload.split_first_chunk();
-                    let (code, reason) =
-                        parts.map_or((1005, &[][..]), |(code, rest)| (u16::from_be_bytes(*code), rest));
-                    return Err(Ended::Closed(code, String::from_utf8_lossy(reason).into_owned()));
+                    let (code, reason) = parts.map_or((1005, &[][..]), |(code, rest)| {
+                        (u16::from_be_bytes(*code), rest)
+                    });
+                    return Err(Ended::Closed(
+                        code,
+                        String::from_utf8_lossy(reason).into_owned(),
+                    ));
                 }
                 OpCode::Text | OpCode::Binary | OpCode::Continuation => {
                     let bytes = self.message.len() + frame.payload.len();
-                    limits::check("Muster's frame", bytes, INCOMING_BYTES_MAX).map_err(Ended::Lost)?;
+                    limits::check("Muster's frame", bytes, INCOMING_BYTES_MAX)
+                        .map_err(Ended::Lost)?;
                     self.message.extend_from_slice(&frame.payload);
                     if frame.fin {
                         return Ok(Received::Text(std::mem::take(&mut self.message)));

@@ -40,7 +40,10 @@ impl Events {
 
     #[must_use]
     pub fn new(body: Incoming) -> Self {
-        Self { body, buffer: BytesMut::new() }
+        Self {
+            body,
+            buffer: BytesMut::new(),
+        }
     }
 
     /// The next complete event, or `None` once the connection has ended. A partial event is dropped with its id.
@@ -64,12 +67,19 @@ impl Events {
     async fn line(&mut self) -> Option<BytesMut> {
         let mut searched = 0;
         while searched < LINE_BYTES_MAX {
-            if let Some(at) = self.buffer[searched..].iter().position(|byte| *byte == b'\n') {
+            if let Some(at) = self.buffer[searched..]
+                .iter()
+                .position(|byte| *byte == b'\n')
+            {
                 return Some(self.buffer.split_to(searched + at + 1));
             }
             searched = self.buffer.len();
-            let frame = tokio::time::timeout(SILENCE_MAX, self.body.frame()).await.ok()??.ok()?;
-            self.buffer.extend_from_slice(&frame.into_data().unwrap_or_default());
+            let frame = tokio::time::timeout(SILENCE_MAX, self.body.frame())
+                .await
+                .ok()??
+                .ok()?;
+            self.buffer
+                .extend_from_slice(&frame.into_data().unwrap_or_default());
         }
         None
     }

@@ -41,7 +41,10 @@ impl<Input, Output> TaskType<Input, Output> {
     /// Creates the task type for this capability.
     #[must_use]
     pub const fn new(capability: &'static str) -> Self {
-        Self { capability, types: PhantomData }
+        Self {
+            capability,
+            types: PhantomData,
+        }
     }
 }
 
@@ -91,11 +94,20 @@ impl<Input: Serialize, Output> TaskType<Input, Output> {
 pub(crate) fn decode<T: DeserializeOwned>(code: &str, what: &str, value: &Value) -> Result<T> {
     serde_path_to_error::deserialize(value).map_err(|error| {
         let (path, why) = (error.path().to_string(), error.inner().to_string());
-        let missing = why.strip_prefix("missing field `").and_then(|rest| rest.strip_suffix('`'));
-        let field: Vec<&str> =
-            Some(path.as_str()).filter(|path| *path != ".").into_iter().chain(missing).collect();
+        let missing = why
+            .strip_prefix("missing field `")
+            .and_then(|rest| rest.strip_suffix('`'));
+        let field: Vec<&str> = Some(path.as_str())
+            .filter(|path| *path != ".")
+            .into_iter()
+            .chain(missing)
+            .collect();
         let field = field.join(".");
-        let place = if field.is_empty() { String::new() } else { format!(" at {field}") };
+        let place = if field.is_empty() {
+            String::new()
+        } else {
+            format!(" at {field}")
+        };
         Error::coded(code, format!("{what} is invalid{place}: {why}"))
             .with_details(json!({ "field": field }))
             .into_fatal()
@@ -106,16 +118,23 @@ pub(crate) fn decode<T: DeserializeOwned>(code: &str, what: &str, value: &Value)
 pub(crate) fn decode_output<T: DeserializeOwned>(output: Value) -> Result<T> {
     let decode = |value: &Value| decode("invalid_output", "the task's output", value);
     decode(&output).or_else(|error| {
-        if output.is_string() { decode(&Value::Null).map_err(|_| error) } else { Err(error) }
+        if output.is_string() {
+            decode(&Value::Null).map_err(|_| error)
+        } else {
+            Err(error)
+        }
     })
 }
 
 fn has_only(input: &Value, names: &[&str]) -> bool {
-    input.as_object().is_some_and(|fields| fields.keys().all(|name| names.contains(&name.as_str())))
+    input
+        .as_object()
+        .is_some_and(|fields| fields.keys().all(|name| names.contains(&name.as_str())))
 }
 
 fn is_message(input: &Value) -> bool {
-    input["message"]["parts"].is_array() && has_only(input, &["text", "message", "options", "context"])
+    input["message"]["parts"].is_array()
+        && has_only(input, &["text", "message", "options", "context"])
 }
 
 fn is_text(input: &Value) -> bool {
@@ -125,7 +144,9 @@ fn is_text(input: &Value) -> bool {
 /// `None` unless the text is an object or an array.
 fn json_in(text: &str) -> Option<Value> {
     let text = text.trim_start_matches('\u{feff}');
-    serde_json::from_str::<Value>(text).ok().filter(|value| value.is_object() || value.is_array())
+    serde_json::from_str::<Value>(text)
+        .ok()
+        .filter(|value| value.is_object() || value.is_array())
 }
 
 pub(crate) fn as_message(input: Value) -> Value {
@@ -134,8 +155,13 @@ pub(crate) fn as_message(input: Value) -> Value {
 
 /// The input itself, or a message with it if it would be misread or would get the options among its fields.
 pub(crate) fn as_task_input(input: Value, has_options: bool) -> Value {
-    let is_ambiguous = is_message(&input) || is_text(&input) && json_in(text(&input["text"])).is_some();
-    if is_ambiguous || has_options { json!({ "message": as_message(input) }) } else { input }
+    let is_ambiguous =
+        is_message(&input) || is_text(&input) && json_in(text(&input["text"])).is_some();
+    if is_ambiguous || has_options {
+        json!({ "message": as_message(input) })
+    } else {
+        input
+    }
 }
 
 /// A form that is read alike in a plain task and in a schedule's turn, where only a text keeps its options.
@@ -164,10 +190,15 @@ pub(crate) fn decode_input<T: DeserializeOwned>(input: &Value) -> Result<T> {
         return decode(input);
     }
     let typed = text(&input["text"]);
-    let as_field = if is_message { json!({ "text": typed }) } else { input.clone() };
+    let as_field = if is_message {
+        json!({ "text": typed })
+    } else {
+        input.clone()
+    };
     let json = json_in(typed);
     decode(json.as_ref().unwrap_or(&as_field)).or_else(|error| {
-        if error.details()["field"] == "text" && json.is_some_and(|json| json.get("text").is_none()) {
+        if error.details()["field"] == "text" && json.is_some_and(|json| json.get("text").is_none())
+        {
             return decode(&as_field);
         }
         decode(&typed.into()).map_err(|_| error)

@@ -16,8 +16,13 @@ pub fn inject(submission: &mut Value) {
         && let metadata @ (Value::Null | Value::Object(_)) = &mut submission["metadata"]
         && metadata.get("traceparent").is_none()
     {
-        metadata["traceparent"] =
-            format!("00-{}-{}-{:02x}", span.trace_id(), span.span_id(), span.trace_flags()).into();
+        metadata["traceparent"] = format!(
+            "00-{}-{}-{:02x}",
+            span.trace_id(),
+            span.span_id(),
+            span.trace_flags()
+        )
+        .into();
     }
 }
 
@@ -40,12 +45,17 @@ pub fn in_span<F: Future<Output = Result<Value>>>(
     handler: F,
 ) -> impl Future<Output = F::Output> + use<F> {
     let caller = callers_span(&task["metadata"]);
-    let parent = caller.map(|span| Context::new().with_remote_span_context(span)).unwrap_or_default();
+    let parent = caller
+        .map(|span| Context::new().with_remote_span_context(span))
+        .unwrap_or_default();
     let tracer = global::tracer("muster-agents");
     let span = tracer
         .span_builder(format!("process {}", text(&task["capability"])))
         .with_kind(SpanKind::Consumer)
-        .with_attributes([KeyValue::new("muster.task.id", text(&task["id"]).to_owned())])
+        .with_attributes([KeyValue::new(
+            "muster.task.id",
+            text(&task["id"]).to_owned(),
+        )])
         .start_with_context(&tracer, &parent);
     let context = parent.with_span(span);
     async move {

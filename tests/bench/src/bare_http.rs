@@ -25,7 +25,9 @@ pub fn run(address: &str) {
         loop {
             let (stream, _) = listener.accept().await.unwrap();
             stream.set_nodelay(true).unwrap();
-            tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service_fn(answer)));
+            tokio::spawn(
+                http1::Builder::new().serve_connection(TokioIo::new(stream), service_fn(answer)),
+            );
         }
     });
 }
@@ -33,8 +35,12 @@ pub fn run(address: &str) {
 async fn answer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     let body = request.into_body().collect().await.unwrap().to_bytes();
     let chunk: Chunk = serde_json::from_slice(&body).unwrap();
-    let text = format!(r#"{{"data":{{"seq":{}}}}}"#, chunk.content.len() + chunk.kind.len());
-    let response =
-        Response::builder().status(StatusCode::ACCEPTED).header("content-type", "application/json");
+    let text = format!(
+        r#"{{"data":{{"seq":{}}}}}"#,
+        chunk.content.len() + chunk.kind.len()
+    );
+    let response = Response::builder()
+        .status(StatusCode::ACCEPTED)
+        .header("content-type", "application/json");
     Ok(response.body(Full::new(text.into())).unwrap())
 }

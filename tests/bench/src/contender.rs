@@ -45,12 +45,21 @@ impl Contender {
 
     pub fn start(&self, settings: &[&str]) -> Server {
         let Self::Peer(line) = self else {
-            return Server::Muster(Box::new(Node::start_build(&self.binary().unwrap(), settings)));
+            return Server::Muster(Box::new(Node::start_build(
+                &self.binary().unwrap(),
+                settings,
+            )));
         };
         let address = free_address();
         let mut command = Command::new("sh");
-        command.args(["-c", line]).env("PORT", address.port().to_string()).stdout(Stdio::null());
-        Server::Peer { process: Process::spawn(&mut command, address).listening(), made: 0 }
+        command
+            .args(["-c", line])
+            .env("PORT", address.port().to_string())
+            .stdout(Stdio::null());
+        Server::Peer {
+            process: Process::spawn(&mut command, address).listening(),
+            made: 0,
+        }
     }
 }
 
@@ -71,7 +80,10 @@ impl Server {
     pub fn agent(&mut self) -> Agent {
         match self {
             Self::Muster(node) => node.agent(),
-            Self::Peer { made, .. } => Agent { id: next_id(made), key: format!("ap_{made:064}") },
+            Self::Peer { made, .. } => Agent {
+                id: next_id(made),
+                key: format!("ap_{made:064}"),
+            },
         }
     }
 

@@ -27,16 +27,27 @@ pub struct Entry<'a> {
 impl<'a> Entry<'a> {
     /// An agent's socket on a topic.
     pub fn agent(key: &'a str, topic: &'a str) -> Self {
-        Self { mount: "/socket/agent", key, topic, payload: "{}" }
+        Self {
+            mount: "/socket/agent",
+            key,
+            topic,
+            payload: "{}",
+        }
     }
 
     fn upgrade(&self, to: SocketAddr) -> String {
-        handshake(to, &format!("{}/websocket?api_key={}&vsn=2.0.0", self.mount, self.key))
+        handshake(
+            to,
+            &format!("{}/websocket?api_key={}&vsn=2.0.0", self.mount, self.key),
+        )
     }
 
     /// The frame of the join.
     pub fn join_frame(&self) -> Vec<u8> {
-        raw::text(&format!(r#"["1","1","{}","phx_join",{}]"#, self.topic, self.payload))
+        raw::text(&format!(
+            r#"["1","1","{}","phx_join",{}]"#,
+            self.topic, self.payload
+        ))
     }
 }
 
@@ -73,7 +84,11 @@ pub fn upgrade(stream: &mut TcpStream, to: SocketAddr, entry: &Entry<'_>) {
         stream.read_exact(&mut byte).unwrap();
         head.push(byte[0]);
     }
-    assert!(head.starts_with(b"HTTP/1.1 101"), "{}", String::from_utf8_lossy(&head));
+    assert!(
+        head.starts_with(b"HTTP/1.1 101"),
+        "{}",
+        String::from_utf8_lossy(&head)
+    );
 }
 
 /// Opens one; see [`open`].
@@ -91,7 +106,13 @@ pub fn open<'a>(
         let entry = entry(number);
         (!entry.topic.is_empty()).then(|| entry.join_frame())
     };
-    open_asking(to, numbers, |number| entry(number).upgrade(to), first, br#""status":"ok""#)
+    open_asking(
+        to,
+        numbers,
+        |number| entry(number).upgrade(to),
+        first,
+        br#""status":"ok""#,
+    )
 }
 
 /// Opens connections to the realtime channels with a publishable key, each on a channel.
@@ -103,7 +124,9 @@ pub fn subscribe(
 ) -> Vec<TcpStream> {
     let subscribe = |number| {
         let channel = channel(number);
-        Some(raw::text(&format!(r#"{{"type":"subscribe","channel":"{channel}","requestId":"1"}}"#)))
+        Some(raw::text(&format!(
+            r#"{{"type":"subscribe","channel":"{channel}","requestId":"1"}}"#
+        )))
     };
     // A ping follows the ack. Every client answers it, and until then the node keeps what waits for the answer.
     let first = 1_u64.to_be_bytes();
@@ -111,9 +134,16 @@ pub fn subscribe(
     let pong = raw::frame(true, raw::PONG, first.len(), &first);
     let open = |from: usize| {
         let batch = from..numbers.end.min(from + AT_ONCE);
-        let mut opened =
-            open_asking(to, batch, |_| handshake(to, &format!("/v1?key={key}")), subscribe, &ping);
-        opened.iter_mut().for_each(|stream| stream.write_all(&pong).unwrap());
+        let mut opened = open_asking(
+            to,
+            batch,
+            |_| handshake(to, &format!("/v1?key={key}")),
+            subscribe,
+            &ping,
+        );
+        opened
+            .iter_mut()
+            .for_each(|stream| stream.write_all(&pong).unwrap());
         opened
     };
     numbers.clone().step_by(AT_ONCE).flat_map(open).collect()
@@ -144,7 +174,11 @@ fn open_asking(
             asked.push(question.is_some());
             stream.write_all(&question.unwrap_or_default()).unwrap();
         }
-        for (stream, _) in opened[from..].iter_mut().zip(asked).filter(|(_, asked)| *asked) {
+        for (stream, _) in opened[from..]
+            .iter_mut()
+            .zip(asked)
+            .filter(|(_, asked)| *asked)
+        {
             expect(stream, answer);
         }
     }
@@ -153,7 +187,11 @@ fn open_asking(
 
 /// Joins one more topic on each of some WebSockets; what comes behind the answer is dropped.
 pub fn join_also(streams: &mut [TcpStream], topic: &str) {
-    let entry = Entry { topic, payload: "{}", ..Entry::default() };
+    let entry = Entry {
+        topic,
+        payload: "{}",
+        ..Entry::default()
+    };
     for batch in streams.chunks_mut(AT_ONCE) {
         for stream in &mut *batch {
             stream.write_all(&entry.join_frame()).unwrap();
@@ -170,7 +208,10 @@ fn expect(stream: &mut TcpStream, pattern: &[u8]) {
     let mut buffer = [0; 4_096];
     while memchr::memmem::find(&seen, pattern).is_none() {
         let count = stream.read(&mut buffer).unwrap_or_else(|error| {
-            panic!("{error} instead of an answer, after {:?}", String::from_utf8_lossy(&seen))
+            panic!(
+                "{error} instead of an answer, after {:?}",
+                String::from_utf8_lossy(&seen)
+            )
         });
         assert!(count > 0, "closed: {}", String::from_utf8_lossy(&seen));
         seen.extend_from_slice(&buffer[..count]);

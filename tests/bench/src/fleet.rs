@@ -22,7 +22,11 @@ pub struct Fleet<C = FrameCounter> {
 impl Fleet {
     /// Of WebSockets on which nothing is under way.
     pub fn of(streams: Vec<TcpStream>) -> Self {
-        Self::with(streams.into_iter().map(|stream| (stream, FrameCounter::default())))
+        Self::with(
+            streams
+                .into_iter()
+                .map(|stream| (stream, FrameCounter::default())),
+        )
     }
 }
 
@@ -48,7 +52,10 @@ impl<C: Counts> Fleet<C> {
         stream.set_nonblocking(true).unwrap();
         let mut stream = mio::net::TcpStream::from_std(stream);
         let token = Token(self.connections.len());
-        self.poll.registry().register(&mut stream, token, Interest::READABLE).unwrap();
+        self.poll
+            .registry()
+            .register(&mut stream, token, Interest::READABLE)
+            .unwrap();
         self.connections.push(Some((stream, counter)));
     }
 
@@ -65,7 +72,10 @@ impl<C: Counts> Fleet<C> {
 
     /// What counts on the connections that are left.
     pub fn counters(&self) -> impl Iterator<Item = &C> {
-        self.connections.iter().flatten().map(|(_, counter)| counter)
+        self.connections
+            .iter()
+            .flatten()
+            .map(|(_, counter)| counter)
     }
 
     /// Takes what has come, waiting for something at most so long. `on_frames` is told of frames as they come: on which
@@ -75,12 +85,18 @@ impl<C: Counts> Fleet<C> {
     }
 
     /// The same; `on_frames` sees what counts, too.
-    pub fn take_with(&mut self, wait: Duration, mut on_frames: impl FnMut(usize, &C, u64, Instant)) {
+    pub fn take_with(
+        &mut self,
+        wait: Duration,
+        mut on_frames: impl FnMut(usize, &C, u64, Instant),
+    ) {
         self.poll.poll(&mut self.events, Some(wait)).unwrap();
         let now = Instant::now();
         for event in &self.events {
             let at = event.token().0;
-            let Some((stream, counter)) = &mut self.connections[at] else { continue };
+            let Some((stream, counter)) = &mut self.connections[at] else {
+                continue;
+            };
             loop {
                 match stream.read(&mut self.buffer) {
                     Ok(0) => panic!("connection {at} was closed"),
@@ -140,7 +156,9 @@ impl Default for Latencies {
 impl Latencies {
     /// Notes `count` deliveries that took so long.
     pub fn note(&mut self, took: Duration, count: u64) {
-        let step = usize::try_from(took.as_micros() / STEP_US).unwrap_or(STEPS).min(STEPS - 1);
+        let step = usize::try_from(took.as_micros() / STEP_US)
+            .unwrap_or(STEPS)
+            .min(STEPS - 1);
         self.0[step] += count;
     }
 

@@ -16,7 +16,9 @@ pub fn run(address: &str) {
     let mut poll = Poll::new().unwrap();
     let mut events = Events::with_capacity(1_024);
     let mut listener = TcpListener::bind(address.parse().unwrap()).unwrap();
-    poll.registry().register(&mut listener, LISTENER, Interest::READABLE).unwrap();
+    poll.registry()
+        .register(&mut listener, LISTENER, Interest::READABLE)
+        .unwrap();
     let mut connections: Vec<Option<TcpStream>> = Vec::new();
     let mut readers = Vec::new();
     let mut buffer = vec![0; 65_536];
@@ -37,7 +39,9 @@ pub fn run(address: &str) {
                 continue;
             }
             let at = event.token().0;
-            let Some(stream) = &mut connections[at] else { continue };
+            let Some(stream) = &mut connections[at] else {
+                continue;
+            };
             match stream.read(&mut buffer) {
                 Ok(0) | Err(_) if !matches!(stream.peek(&mut [0]), Err(ref error) if error.kind() == ErrorKind::WouldBlock) =>
                 {
@@ -59,7 +63,11 @@ pub fn run(address: &str) {
                         for reader in &readers {
                             if let Some(stream) = &mut connections[*reader] {
                                 let written = stream.write(&burst).unwrap();
-                                assert_eq!(written, burst.len(), "a reader is too slow for the floor");
+                                assert_eq!(
+                                    written,
+                                    burst.len(),
+                                    "a reader is too slow for the floor"
+                                );
                             }
                         }
                     }

@@ -7,8 +7,17 @@
 //! * [`node`]: the node under test; [`nodes`]: several, linked
 //! * [`door`]: opens connections; [`fleet`]: holds them; [`wire`], [`order`], [`roster`]: count what comes on each
 //! * [`scenarios`]: what is measured
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a measurement that fails ends")]
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "it speaks to a person")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a measurement that fails ends"
+)]
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "it speaks to a person"
+)]
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads real time")]
 #![allow(clippy::cast_precision_loss, reason = "figures are rounded anyway")]
 
@@ -61,21 +70,46 @@ fn main() {
         [name, address] if name == "bare-http" => return bare_http::run(address),
         _ => {}
     }
-    let Arguments { mut words, peer, against, short_ms } = Arguments::parse();
+    let Arguments {
+        mut words,
+        peer,
+        against,
+        short_ms,
+    } = Arguments::parse();
     let short = words.extract_if(.., |word| word == "short").count() > 0;
     let is_in = |word: &String, name: &str| name.contains(word.as_str());
-    if let Some(word) = words.iter().find(|word| !scenarios::ALL.iter().any(|(name, _)| is_in(word, name))) {
+    if let Some(word) = words
+        .iter()
+        .find(|word| !scenarios::ALL.iter().any(|(name, _)| is_in(word, name)))
+    {
         let names: Vec<&str> = scenarios::ALL.iter().map(|(name, _)| *name).collect();
-        eprintln!("No scenario has `{word}` in its name. There are: {}.", names.join(", "));
+        eprintln!(
+            "No scenario has `{word}` in its name. There are: {}.",
+            names.join(", ")
+        );
         std::process::exit(2);
     }
-    let others = against.into_iter().map(Contender::Build).chain(peer.into_iter().map(Contender::Peer));
+    let others = against
+        .into_iter()
+        .map(Contender::Build)
+        .chain(peer.into_iter().map(Contender::Peer));
     let contenders = std::iter::once(Contender::Own).chain(others).collect();
-    let sockets = usize::try_from(descriptors - SPARE_DESCRIPTORS).unwrap_or(usize::MAX).min(19_000);
-    println!("{}; {descriptors} descriptors, so at most {sockets} sockets.", machine());
+    let sockets = usize::try_from(descriptors - SPARE_DESCRIPTORS)
+        .unwrap_or(usize::MAX)
+        .min(19_000);
+    println!(
+        "{}; {descriptors} descriptors, so at most {sockets} sockets.",
+        machine()
+    );
     let scale = if short {
         let (time, pause) = (Duration::from_millis(short_ms), Duration::from_secs(2));
-        Scale { time, many: sockets.min(4_000), pause, part: 0.1, contenders }
+        Scale {
+            time,
+            many: sockets.min(4_000),
+            pause,
+            part: 0.1,
+            contenders,
+        }
     } else {
         Scale {
             time: Duration::from_secs(6),
@@ -99,17 +133,24 @@ fn main() {
 fn machine() -> String {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let processors = read("/proc/cpuinfo");
-    let model = processors.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
+    let model = processors
+        .lines()
+        .find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let (model, kernel) =
-        (model.map_or("an unnamed processor", |(_, name)| name), read("/proc/sys/kernel/osrelease"));
+    let (model, kernel) = (
+        model.map_or("an unnamed processor", |(_, name)| name),
+        read("/proc/sys/kernel/osrelease"),
+    );
     format!("{cores} cores of {model}, Linux {}", kernel.trim())
 }
 
 /// Raises the limit of open files as far as it may go; gives what it is then.
 fn raise_descriptors() -> u64 {
     let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
+    let raised = Rlimit {
+        current: limit.maximum,
+        maximum: limit.maximum,
+    };
     if setrlimit(Resource::Nofile, raised).is_err() {
         return limit.current.unwrap_or(1_024);
     }
@@ -129,12 +170,15 @@ fn print_table(rows: &[Measured]) {
             "| {} | {} | {} | {} | {} | {} | {} | {} | {} |",
             row.name,
             or_dash(row.per_second, 0),
-            row.of_floor.or(row.of_local).map_or("–".to_owned(), |ratio| format!("{:.0} %", ratio * 100.0)),
+            row.of_floor
+                .or(row.of_local)
+                .map_or("–".to_owned(), |ratio| format!("{:.0} %", ratio * 100.0)),
             or_dash(row.cpu_per_million, 2),
             or_dash(row.cpu_of_floor, 2),
             or_dash(row.p50_ms, 2),
             or_dash(row.p99_ms, 2),
-            row.generator_cpu.map_or("–".to_owned(), |share| format!("{:.0} %", share * 100.0)),
+            row.generator_cpu
+                .map_or("–".to_owned(), |share| format!("{:.0} %", share * 100.0)),
             row.note,
         );
     }

@@ -61,7 +61,9 @@ impl Node {
         let folder = tempfile::tempdir().unwrap();
         let address = free_address();
         let mut command = Command::new(binary);
-        command.args(["serve", "--listen", &address.to_string(), "--data-dir"]).arg(folder.path());
+        command
+            .args(["serve", "--listen", &address.to_string(), "--data-dir"])
+            .arg(folder.path());
         for rate in [
             "chunks_per_stream",
             "chunks_per_agent",
@@ -78,17 +80,33 @@ impl Node {
             command.args(["--set", setting]);
         }
         command.args(["--set", "log.level=\"warn\""]);
-        command.env("MUSTER_ADMIN_TOKEN", OPERATOR).envs(variables.iter().copied()).stdout(Stdio::null());
+        command
+            .env("MUSTER_ADMIN_TOKEN", OPERATOR)
+            .envs(variables.iter().copied())
+            .stdout(Stdio::null());
         let process = Process::spawn(&mut command, address);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let operator =
-            HttpClient::new(&format!("http://{address}"), Some(OPERATOR.into()), RootCertStore::empty());
-        Self { process, runtime, operator, made: 0, _folder: folder }
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        let operator = HttpClient::new(
+            &format!("http://{address}"),
+            Some(OPERATOR.into()),
+            RootCertStore::empty(),
+        );
+        Self {
+            process,
+            runtime,
+            operator,
+            made: 0,
+            _folder: folder,
+        }
     }
 
     /// Waits until it serves.
     pub fn wait_until_ready(self) -> Self {
-        self.wait_until_ready_or_ended().expect("the node did not start")
+        self.wait_until_ready_or_ended()
+            .expect("the node did not start")
     }
 
     /// Waits until it serves; `None` when it has ended instead, as one does that cannot do what its settings ask for.
@@ -106,7 +124,9 @@ impl Node {
 
     /// What the operator gets there, if it is there.
     pub fn get(&self, path: &str) -> Option<Value> {
-        self.runtime.block_on(self.operator.send(Method::GET, path, None)).ok()
+        self.runtime
+            .block_on(self.operator.send(Method::GET, path, None))
+            .ok()
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -115,11 +135,17 @@ impl Node {
 
     /// One value of `/metrics`: a gauge, or a counter without labels.
     pub fn metric(&self, name: &str) -> u64 {
-        let (_, text) =
-            self.runtime.block_on(self.operator.send_with(Method::GET, "/metrics", &[], None)).unwrap();
+        let (_, text) = self
+            .runtime
+            .block_on(self.operator.send_with(Method::GET, "/metrics", &[], None))
+            .unwrap();
         let text = String::from_utf8(text.to_vec()).unwrap();
-        let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        line.unwrap_or_else(|| panic!("no {name} in the metrics")).parse().unwrap()
+        let line = text
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        line.unwrap_or_else(|| panic!("no {name} in the metrics"))
+            .parse()
+            .unwrap()
     }
 
     /// Waits until a gauge has a value, at most so long; how long it took.
@@ -130,7 +156,10 @@ impl Node {
             if value == wanted {
                 return begun.elapsed();
             }
-            assert!(begun.elapsed() < patience, "{gauge} is {value}, not {wanted}");
+            assert!(
+                begun.elapsed() < patience,
+                "{gauge} is {value}, not {wanted}"
+            );
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -150,13 +179,21 @@ impl Node {
                 "capabilities": ["code"],
                 "pricing_model": "fixed",
             });
-            (self.operator.clone(), "/api/v1/agents/register", json!({ "agent": agent }))
+            (
+                self.operator.clone(),
+                "/api/v1/agents/register",
+                json!({ "agent": agent }),
+            )
         });
         let registered = self.post_all(registrations);
-        let text = |value: &Value, path: &str| value.pointer(path).unwrap().as_str().unwrap().to_owned();
+        let text =
+            |value: &Value, path: &str| value.pointer(path).unwrap().as_str().unwrap().to_owned();
         registered
             .iter()
-            .map(|answer| Agent { id: text(answer, "/agent/id"), key: text(answer, "/api_key") })
+            .map(|answer| Agent {
+                id: text(answer, "/agent/id"),
+                key: text(answer, "/api_key"),
+            })
             .collect()
     }
 
@@ -166,26 +203,48 @@ impl Node {
     }
 
     /// Tasks of one agent, one for each of these.
-    pub fn tasks<'a>(&self, client: &Agent, providers: impl IntoIterator<Item = &'a Agent>) -> Vec<String> {
+    pub fn tasks<'a>(
+        &self,
+        client: &Agent,
+        providers: impl IntoIterator<Item = &'a Agent>,
+    ) -> Vec<String> {
         let client = self.operator.with_token(&client.key);
         let tasks = self.post_all(providers.into_iter().map(|provider| {
-            let body = json!({ "provider_agent_id": provider.id, "capability": "code", "input": null });
+            let body =
+                json!({ "provider_agent_id": provider.id, "capability": "code", "input": null });
             (client.clone(), "/api/v1/tasks", body)
         }));
-        tasks.iter().map(|task| task["id"].as_str().unwrap().to_owned()).collect()
+        tasks
+            .iter()
+            .map(|task| task["id"].as_str().unwrap().to_owned())
+            .collect()
     }
 
     /// Makes an app of the realtime channels whose connections send as much as they like; gives publishable keys with these actions.
     pub fn app_keys<const N: usize>(&self, actions: [&[&str]; N]) -> [String; N] {
         let post = |client: &HttpClient, path: &str, body: Value| {
-            self.runtime.block_on(client.send(Method::POST, path, Some(&body))).unwrap()
+            self.runtime
+                .block_on(client.send(Method::POST, path, Some(&body)))
+                .unwrap()
         };
         let id = |value: &Value| value["id"].as_str().unwrap().to_owned();
-        let user = id(&post(&self.operator, "/api/v1/admin/users", json!({ "name": "Owner" })));
-        let token = post(&self.operator, &format!("/api/v1/admin/users/{user}/tokens"), json!({}));
+        let user = id(&post(
+            &self.operator,
+            "/api/v1/admin/users",
+            json!({ "name": "Owner" }),
+        ));
+        let token = post(
+            &self.operator,
+            &format!("/api/v1/admin/users/{user}/tokens"),
+            json!({}),
+        );
         let owner = self.operator.with_token(token["token"].as_str().unwrap());
         let limits = json!({ "messages_per_second": 100_000_000 });
-        let app = id(&post(&owner, "/api/v1/apps", json!({ "name": "Load", "limits": limits })));
+        let app = id(&post(
+            &owner,
+            "/api/v1/apps",
+            json!({ "name": "Load", "limits": limits }),
+        ));
         actions.map(|actions| {
             let key = json!({ "type": "publishable", "actions": actions });
             id(&post(&owner, &format!("/api/v1/apps/{app}/keys"), key))
@@ -193,7 +252,10 @@ impl Node {
     }
 
     /// Posts all of them, [`POSTS_AT_ONCE`] at a time; the answers in the same order.
-    fn post_all(&self, posts: impl Iterator<Item = (HttpClient, &'static str, Value)>) -> Vec<Value> {
+    fn post_all(
+        &self,
+        posts: impl Iterator<Item = (HttpClient, &'static str, Value)>,
+    ) -> Vec<Value> {
         let mut waiting = posts.enumerate();
         let mut answers: Vec<(usize, Value)> = Vec::new();
         self.runtime.block_on(async {
@@ -203,10 +265,15 @@ impl Node {
                     && let Some((at, (client, path, body))) = waiting.next()
                 {
                     under_way.spawn(async move {
-                        (at, client.send(Method::POST, path, Some(&body)).await.unwrap())
+                        (
+                            at,
+                            client.send(Method::POST, path, Some(&body)).await.unwrap(),
+                        )
                     });
                 }
-                let Some(answer) = under_way.join_next().await else { break };
+                let Some(answer) = under_way.join_next().await else {
+                    break;
+                };
                 answers.push(answer.unwrap());
             }
         });

@@ -59,8 +59,11 @@ impl Nodes {
             all.extend(settings.iter().map(|&setting| setting.to_owned()));
             match carried {
                 Carried::Directly => {
-                    let peers: Vec<String> =
-                        ports.iter().take(at).map(|port| format!("127.0.0.1:{port}")).collect();
+                    let peers: Vec<String> = ports
+                        .iter()
+                        .take(at)
+                        .map(|port| format!("127.0.0.1:{port}"))
+                        .collect();
                     all.push(format!("cluster.listen=127.0.0.1:{}", ports[at]));
                     all.push(format!("cluster.peers={}", json!(peers)));
                 }
@@ -70,7 +73,10 @@ impl Nodes {
                 }
             }
             let all: Vec<&str> = all.iter().map(String::as_str).collect();
-            let node = Node::launch(&all, &[("MUSTER_CLUSTER_SECRET", "only for a benchmark, on loopback")]);
+            let node = Node::launch(
+                &all,
+                &[("MUSTER_CLUSTER_SECRET", "only for a benchmark, on loopback")],
+            );
             node.wait_until_ready_or_ended()
         });
         let nodes: Vec<Node> = launched.collect::<Option<_>>()?;
@@ -78,7 +84,11 @@ impl Nodes {
             Carried::Directly => (ports, "direct"),
             Carried::By(redis) => (vec![redis.port], "redis"),
         };
-        let nodes = Self { nodes, ports, _postgres: postgres };
+        let nodes = Self {
+            nodes,
+            ports,
+            _postgres: postgres,
+        };
         nodes.wait_until_linked(transport);
         Some(nodes)
     }
@@ -88,7 +98,10 @@ impl Nodes {
         let is_linked = |node: &Node| {
             let status = node.get("/api/v1/admin/cluster").unwrap();
             let others = status["nodes"].as_array().unwrap().iter();
-            others.filter(|other| other["transport"] == transport && other["state"] == "up").count() + 1
+            others
+                .filter(|other| other["transport"] == transport && other["state"] == "up")
+                .count()
+                + 1
                 == self.nodes.len()
         };
         while !self.nodes.iter().all(is_linked) {
@@ -99,10 +112,18 @@ impl Nodes {
 
     /// Which node a task's stream belongs to, by its place.
     pub fn owner(&self, task: &str) -> usize {
-        let key = |name: &str| NodeKey { name: name.into(), incarnation: 1 };
+        let key = |name: &str| NodeKey {
+            name: name.into(),
+            incarnation: 1,
+        };
         let members: Vec<Member> = NAMES[..self.nodes.len()]
             .iter()
-            .map(|name| Member { key: key(name), draining: false, suspect: false, central: true })
+            .map(|name| Member {
+                key: key(name),
+                draining: false,
+                suspect: false,
+                central: true,
+            })
             .collect();
         let task: TaskId = task.parse().unwrap();
         let owner = owner_of(task, &members).unwrap();
@@ -117,15 +138,27 @@ impl Nodes {
     /// Bytes that have gone between them so far, those of TCP not counted, as the kernel counts them for each end of each
     /// connection that is open.
     pub fn bytes_between(&self) -> u64 {
-        let ports: Vec<String> =
-            self.ports.iter().map(|port| format!("sport = :{port} or dport = :{port}")).collect();
+        let ports: Vec<String> = self
+            .ports
+            .iter()
+            .map(|port| format!("sport = :{port} or dport = :{port}"))
+            .collect();
         let output = Command::new("ss")
-            .args(["--no-header", "--tcp", "--info", "--numeric", "state", "established"])
+            .args([
+                "--no-header",
+                "--tcp",
+                "--info",
+                "--numeric",
+                "state",
+                "established",
+            ])
             .arg(format!("( {} )", ports.join(" or ")))
             .output()
             .expect("ss, of iproute2, is needed");
         let output = String::from_utf8(output.stdout).unwrap();
-        let sent = output.split_whitespace().filter_map(|word| word.strip_prefix("bytes_sent:"));
+        let sent = output
+            .split_whitespace()
+            .filter_map(|word| word.strip_prefix("bytes_sent:"));
         sent.map(|bytes| bytes.parse::<u64>().unwrap()).sum()
     }
 }

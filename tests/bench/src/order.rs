@@ -29,7 +29,10 @@ impl Ordered {
 
     /// Of one that emits: answers are counted, too.
     pub fn emitter() -> Self {
-        Self { counts_replies: true, ..Self::default() }
+        Self {
+            counts_replies: true,
+            ..Self::default()
+        }
     }
 
     fn end_frame(&mut self) -> bool {
@@ -40,17 +43,30 @@ impl Ordered {
             after(&head, b"\"task_id\":\"").zip(after(&head, b"\"content\":\"#"))
         } else {
             let is_reply = memmem::find(&head, b"\"phx_reply\"").is_some();
-            assert!(!is_reply || is_ok(&head), "{}", String::from_utf8_lossy(&head));
+            assert!(
+                !is_reply || is_ok(&head),
+                "{}",
+                String::from_utf8_lossy(&head)
+            );
             self.head = reused(head);
             return is_reply && self.counts_replies;
         };
-        let Some((task, number)) = numbered else { panic!("{}", String::from_utf8_lossy(&head)) };
-        let task: TaskId = std::str::from_utf8(&task[..ID_BYTES]).unwrap().parse().unwrap();
+        let Some((task, number)) = numbered else {
+            panic!("{}", String::from_utf8_lossy(&head))
+        };
+        let task: TaskId = std::str::from_utf8(&task[..ID_BYTES])
+            .unwrap()
+            .parse()
+            .unwrap();
         let number = number.iter().take_while(|byte| byte.is_ascii_digit());
         let number = number.fold(0, |number, digit| number * 10 + u64::from(digit - b'0'));
         match self.last.iter_mut().find(|(known, _)| *known == task) {
             Some((_, last)) => {
-                assert_eq!(number, *last + 1, "one of {task} is missing, or came out of order");
+                assert_eq!(
+                    number,
+                    *last + 1,
+                    "one of {task} is missing, or came out of order"
+                );
                 *last = number;
             }
             None => {
@@ -114,7 +130,9 @@ mod tests {
     const TASK: &str = "01234567-89ab-7def-8123-456789abcdef";
 
     fn chunk(seq: u64) -> Vec<u8> {
-        let text = format!(r#"["1",null,"task_stream:{TASK}","stream.chunk",{{"seq":{seq},"content":"x"}}]"#);
+        let text = format!(
+            r#"["1",null,"task_stream:{TASK}","stream.chunk",{{"seq":{seq},"content":"x"}}]"#
+        );
         let mut frame = vec![0x81, u8::try_from(text.len()).unwrap()];
         frame.extend_from_slice(text.as_bytes());
         frame

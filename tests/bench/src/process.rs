@@ -21,7 +21,10 @@ impl Drop for Process {
         if self.has_ended() {
             return;
         }
-        for pid in family(self.child.id()).into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed())) {
+        for pid in family(self.child.id())
+            .into_iter()
+            .filter_map(|pid| Pid::from_raw(pid.cast_signed()))
+        {
             let _gone = rustix::process::kill_process(pid, Signal::KILL);
         }
         let _gone = self.child.wait();
@@ -31,7 +34,9 @@ impl Drop for Process {
 impl Process {
     /// Starts a server that is going to listen at `address`.
     pub fn spawn(command: &mut Command, address: SocketAddr) -> Self {
-        let child = command.spawn().unwrap_or_else(|error| panic!("{:?}: {error}", command.get_program()));
+        let child = command
+            .spawn()
+            .unwrap_or_else(|error| panic!("{:?}: {error}", command.get_program()));
         Self { child, address }
     }
 
@@ -46,7 +51,11 @@ impl Process {
     pub fn listening(mut self) -> Self {
         let end = Instant::now() + PATIENCE;
         while TcpStream::connect(self.address).is_err() {
-            assert!(!self.has_ended(), "the server ended before it listened at {}", self.address);
+            assert!(
+                !self.has_ended(),
+                "the server ended before it listened at {}",
+                self.address
+            );
             assert!(Instant::now() < end, "nothing listens at {}", self.address);
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -76,16 +85,23 @@ impl Process {
     /// How often one of its threads has gone to sleep, and so had to be woken.
     pub fn wakeups(&self) -> u64 {
         let of_thread = |status: String| {
-            let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?;
+            let count = status
+                .lines()
+                .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?;
             count.trim().parse::<u64>().ok()
         };
-        let threads = family(self.child.id()).into_iter().flat_map(|pid| of_threads(pid, "status"));
+        let threads = family(self.child.id())
+            .into_iter()
+            .flat_map(|pid| of_threads(pid, "status"));
         threads.filter_map(of_thread).sum()
     }
 
     /// Resident bytes.
     pub fn resident(&self) -> u64 {
-        family(self.child.id()).into_iter().map(siege::resident).sum()
+        family(self.child.id())
+            .into_iter()
+            .map(siege::resident)
+            .sum()
     }
 
     /// The most resident bytes it ever had.
@@ -107,7 +123,12 @@ pub fn own_cpu() -> f64 {
 /// Seconds of CPU of one process.
 pub fn cpu_of(pid: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
-    let fields: Vec<&str> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
+    let fields: Vec<&str> = stat
+        .rsplit_once(')')
+        .unwrap()
+        .1
+        .split_whitespace()
+        .collect();
     let ticks = |at: usize| fields[at].parse::<f64>().unwrap();
     let nanos = |schedstat: &String| schedstat.split_whitespace().next()?.parse::<f64>().ok();
     let of_live_threads: f64 = of_threads(pid, "schedstat").iter().filter_map(nanos).sum();
@@ -119,14 +140,28 @@ pub fn cpu_of(pid: u32) -> f64 {
 fn family(pid: u32) -> Vec<u32> {
     let parent_of = |pid: u32| {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse::<u32>().ok()
+        stat.rsplit_once(')')?
+            .1
+            .split_whitespace()
+            .nth(1)?
+            .parse::<u32>()
+            .ok()
     };
-    let names = std::fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.file_name());
+    let names = std::fs::read_dir("/proc")
+        .unwrap()
+        .flatten()
+        .map(|entry| entry.file_name());
     let pids = names.filter_map(|name| name.to_str()?.parse::<u32>().ok());
-    let all: Vec<(u32, u32)> = pids.filter_map(|pid| Some((pid, parent_of(pid)?))).collect();
+    let all: Vec<(u32, u32)> = pids
+        .filter_map(|pid| Some((pid, parent_of(pid)?)))
+        .collect();
     let (mut found, mut next) = (vec![pid], 0);
     while let Some(&known) = found.get(next) {
-        found.extend(all.iter().filter(|(_, parent)| *parent == known).map(|(child, _)| *child));
+        found.extend(
+            all.iter()
+                .filter(|(_, parent)| *parent == known)
+                .map(|(child, _)| *child),
+        );
         next += 1;
     }
     found
@@ -134,8 +169,13 @@ fn family(pid: u32) -> Vec<u32> {
 
 /// One file of `/proc` for each thread of a process.
 fn of_threads(pid: u32, file: &str) -> Vec<String> {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    threads.filter_map(|thread| std::fs::read_to_string(thread.path().join(file)).ok()).collect()
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    threads
+        .filter_map(|thread| std::fs::read_to_string(thread.path().join(file)).ok())
+        .collect()
 }
 
 /// An address of loopback that nobody listens on.

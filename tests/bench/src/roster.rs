@@ -43,7 +43,10 @@ pub struct Roster {
 impl Roster {
     /// One that keeps what it is told.
     pub fn checked() -> Self {
-        Self { kept: Some(vec![Vec::new()]), ..Self::default() }
+        Self {
+            kept: Some(vec![Vec::new()]),
+            ..Self::default()
+        }
     }
 
     fn part(&mut self, part: &[u8]) {
@@ -58,13 +61,18 @@ impl Roster {
             let mut seam = std::mem::take(&mut self.carry);
             seam.extend_from_slice(&part[..part.len().min(CARRY_BYTES)]);
             let crosses = |pattern: &[u8]| {
-                memmem::find_iter(&seam, pattern).any(|at| at < carried && at + pattern.len() > carried)
+                memmem::find_iter(&seam, pattern)
+                    .any(|at| at < carried && at + pattern.len() > carried)
             };
             if crosses(LEAVES) {
                 self.has_leaves = true;
             }
             if crosses(META) {
-                *(if self.has_leaves { &mut self.went } else { &mut self.came }) += 1;
+                *(if self.has_leaves {
+                    &mut self.went
+                } else {
+                    &mut self.came
+                }) += 1;
             }
             self.carry = seam;
         }
@@ -80,7 +88,8 @@ impl Roster {
         }
         if part.len() >= CARRY_BYTES {
             self.carry.clear();
-            self.carry.extend_from_slice(&part[part.len() - CARRY_BYTES..]);
+            self.carry
+                .extend_from_slice(&part[part.len() - CARRY_BYTES..]);
         } else {
             let excess = self.carry.len().saturating_sub(CARRY_BYTES);
             if carried == 0 {
@@ -97,9 +106,15 @@ impl Roster {
             self.known = self.came;
             self.states += 1;
         } else if says(b"\"presence_diff\"") {
-            self.known = (self.known + self.came).checked_sub(self.went).expect("more leave than were there");
+            self.known = (self.known + self.came)
+                .checked_sub(self.went)
+                .expect("more leave than were there");
         } else {
-            assert!(says(b"\"status\":\"ok\""), "{}", String::from_utf8_lossy(&self.head));
+            assert!(
+                says(b"\"status\":\"ok\""),
+                "{}",
+                String::from_utf8_lossy(&self.head)
+            );
             self.joined += 1;
         }
         self.told += (self.came + self.went) as u64;
@@ -113,7 +128,9 @@ impl Roster {
 
     /// Compares what it was told, if that was kept, with who is there; whether it was.
     pub fn check(&self, there: &BTreeSet<&str>) -> bool {
-        let Some(frames) = &self.kept else { return false };
+        let Some(frames) = &self.kept else {
+            return false;
+        };
         let mut present: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for frame in frames.iter().filter(|frame| !frame.is_empty()) {
             let message: Value = serde_json::from_slice(frame).unwrap();
@@ -122,15 +139,23 @@ impl Roster {
                 "presence_state" => {
                     present.clear();
                     for (key, reference) in metas(payload) {
-                        assert!(present.entry(key).or_default().insert(reference), "one twice in a state");
+                        assert!(
+                            present.entry(key).or_default().insert(reference),
+                            "one twice in a state"
+                        );
                     }
                 }
                 "presence_diff" => {
                     for (key, reference) in metas(&payload["joins"]) {
-                        assert!(present.entry(key).or_default().insert(reference), "told of one twice");
+                        assert!(
+                            present.entry(key).or_default().insert(reference),
+                            "told of one twice"
+                        );
                     }
                     for (key, reference) in metas(&payload["leaves"]) {
-                        let left = present.get_mut(&key).expect("a leave of one that was not there");
+                        let left = present
+                            .get_mut(&key)
+                            .expect("a leave of one that was not there");
                         assert!(left.remove(&reference), "a leave of one that was not there");
                         if left.is_empty() {
                             present.remove(&key);
@@ -140,9 +165,17 @@ impl Roster {
                 _ => {}
             }
         }
-        assert!(present.values().all(|references| references.len() == 1), "more metas than sockets");
+        assert!(
+            present.values().all(|references| references.len() == 1),
+            "more metas than sockets"
+        );
         let known: BTreeSet<&str> = present.keys().map(String::as_str).collect();
-        assert!(known == *there, "{} known, {} there", known.len(), there.len());
+        assert!(
+            known == *there,
+            "{} known, {} there",
+            known.len(),
+            there.len()
+        );
         assert_eq!(self.known, known.len(), "counted and read");
         true
     }
@@ -150,10 +183,14 @@ impl Roster {
 
 /// Key and reference of each meta.
 fn metas(entries: &Value) -> impl Iterator<Item = (String, String)> {
-    entries.as_object().unwrap().iter().flat_map(|(key, entry)| {
-        let metas = entry["metas"].as_array().unwrap().iter();
-        metas.map(|meta| (key.clone(), meta["phx_ref"].as_str().unwrap().to_owned()))
-    })
+    entries
+        .as_object()
+        .unwrap()
+        .iter()
+        .flat_map(|(key, entry)| {
+            let metas = entry["metas"].as_array().unwrap().iter();
+            metas.map(|meta| (key.clone(), meta["phx_ref"].as_str().unwrap().to_owned()))
+        })
 }
 
 impl Counts for Roster {
@@ -189,7 +226,9 @@ mod tests {
         let metas = |names: &[&str]| {
             let entries: Vec<String> = names
                 .iter()
-                .map(|name| format!(r#""{name}":{{"metas":[{{"phx_ref":"r{name}","phx_ref_prev":"x"}}]}}"#))
+                .map(|name| {
+                    format!(r#""{name}":{{"metas":[{{"phx_ref":"r{name}","phx_ref_prev":"x"}}]}}"#)
+                })
                 .collect();
             format!("{{{}}}", entries.join(","))
         };
@@ -197,7 +236,10 @@ mod tests {
         let bytes = [
             r#"["1","1","agents:discovery","phx_reply",{"response":{},"status":"ok"}]"#.to_owned(),
             format!(r#"{topic},"presence_state",{}]"#, metas(&["a", "b"])),
-            format!(r#"{topic},"presence_diff",{{"joins":{},"leaves":{{}}}}]"#, metas(&["c", "d"])),
+            format!(
+                r#"{topic},"presence_diff",{{"joins":{},"leaves":{{}}}}]"#,
+                metas(&["c", "d"])
+            ),
             format!(
                 r#"{topic},"presence_diff",{{"joins":{},"leaves":{}}}]"#,
                 metas(&["e"]),
@@ -210,7 +252,13 @@ mod tests {
         for size in 1..bytes.len() {
             let mut roster = Roster::checked();
             let frames: u64 = bytes.chunks(size).map(|part| roster.feed(part)).sum();
-            let counted = (frames, roster.known, roster.told, roster.states, roster.joined);
+            let counted = (
+                frames,
+                roster.known,
+                roster.told,
+                roster.states,
+                roster.joined,
+            );
             assert_eq!(counted, (4, 3, 7, 1, 1), "cut into {size}");
             assert!(roster.check(&BTreeSet::from(["b", "c", "e"])));
         }

@@ -21,7 +21,9 @@ impl FrameReader {
     pub fn feed(&mut self, mut bytes: &[u8], mut on_part: impl FnMut(&[u8], bool)) {
         while !bytes.is_empty() {
             if self.body_left > 0 {
-                let take = usize::try_from(self.body_left).unwrap_or(usize::MAX).min(bytes.len());
+                let take = usize::try_from(self.body_left)
+                    .unwrap_or(usize::MAX)
+                    .min(bytes.len());
                 self.body_left -= take as u64;
                 on_part(&bytes[..take], self.body_left == 0);
                 bytes = &bytes[take..];
@@ -35,7 +37,9 @@ impl FrameReader {
             } else {
                 self.header.push(bytes[0]);
                 bytes = &bytes[1..];
-                let Some((length, _)) = frame_length(&self.header) else { continue };
+                let Some((length, _)) = frame_length(&self.header) else {
+                    continue;
+                };
                 self.header.clear();
                 self.body_left = length;
             }
@@ -50,7 +54,10 @@ impl FrameReader {
 fn frame_length(bytes: &[u8]) -> Option<(u64, usize)> {
     let short = u64::from(bytes.get(1)? & 0x7F);
     match short {
-        126 => Some((u64::from(u16::from_be_bytes(bytes.get(2..4)?.try_into().ok()?)), 4)),
+        126 => Some((
+            u64::from(u16::from_be_bytes(bytes.get(2..4)?.try_into().ok()?)),
+            4,
+        )),
         127 => Some((u64::from_be_bytes(bytes.get(2..10)?.try_into().ok()?), 10)),
         short => Some((short, 2)),
     }
@@ -117,12 +124,18 @@ impl Counts for AnswerCounter {
             let before = self.head.len();
             self.head.extend_from_slice(bytes);
             let from = before.saturating_sub(3);
-            let Some(at) = memchr::memmem::find(&self.head[from..], b"\r\n\r\n") else { break };
+            let Some(at) = memchr::memmem::find(&self.head[from..], b"\r\n\r\n") else {
+                break;
+            };
             let end = from + at + 4;
             bytes = &bytes[end - before..];
             self.head.truncate(end);
             let head = String::from_utf8_lossy(&self.head).to_lowercase();
-            assert!(head.starts_with("http/1.1 2"), "refused: {head}{}", String::from_utf8_lossy(bytes));
+            assert!(
+                head.starts_with("http/1.1 2"),
+                "refused: {head}{}",
+                String::from_utf8_lossy(bytes)
+            );
             let length = head.split("content-length: ").nth(1).expect("a length");
             self.body_left = length.split("\r\n").next().unwrap().parse().unwrap();
             self.head.clear();

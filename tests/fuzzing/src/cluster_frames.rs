@@ -11,19 +11,35 @@ use muster_protocol::cluster::session::{Bounds, Session};
 /// # Panics
 /// Something of that does not hold.
 pub fn cluster_frames(bytes: &[u8]) {
-    let Ok(frame) = Frame::decode(&bytes.to_vec().into()) else { return };
+    let Ok(frame) = Frame::decode(&bytes.to_vec().into()) else {
+        return;
+    };
     let header = &frame.header;
-    let names = [Some(&header.cluster), Some(&header.from.name), header.to.as_ref().map(|to| &to.name)];
+    let names = [
+        Some(&header.cluster),
+        Some(&header.from.name),
+        header.to.as_ref().map(|to| &to.name),
+    ];
     assert!(names.into_iter().flatten().all(|name| is_name(name)));
     if let Ok(again) = Frame::encode(header, frame.items.as_bytes()) {
         assert_eq!(Frame::decode(&again).unwrap(), frame);
     }
     let items: Vec<_> = frame.items.clone().collect();
-    assert_eq!(items.iter().map(|item| item.len() + 4).sum::<usize>(), frame.items.as_bytes().len());
+    assert_eq!(
+        items.iter().map(|item| item.len() + 4).sum::<usize>(),
+        frame.items.as_bytes().len()
+    );
     for message in items.iter().filter_map(|item| Message::decode(item).ok()) {
-        assert_eq!(Message::decode(&message.encode().unwrap()).unwrap(), message);
+        assert_eq!(
+            Message::decode(&message.encode().unwrap()).unwrap(),
+            message
+        );
     }
-    let bounds = Bounds { outbox_bytes_max: 4_096, window_bytes_max: 1_024, message_bytes_max: 1_024 };
+    let bounds = Bounds {
+        outbox_bytes_max: 4_096,
+        window_bytes_max: 1_024,
+        message_bytes_max: 1_024,
+    };
     let mut session = Session::new(7, bounds);
     session.push("waits".into(), 8).unwrap();
     let waiting = session.waiting_bytes();

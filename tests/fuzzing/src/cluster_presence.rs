@@ -21,7 +21,10 @@ const BOUNDS: Bounds = Bounds {
 
 /// What presence makes of messages of another node, whatever they are: each is preceded by its length, two bytes.
 pub fn presence_messages(data: &[u8]) {
-    let [me, peer] = ["me", "peer"].map(|name| NodeKey { name: name.into(), incarnation: 1 });
+    let [me, peer] = ["me", "peer"].map(|name| NodeKey {
+        name: name.into(),
+        incarnation: 1,
+    });
     let mut node = Replicas::new(&me, BOUNDS);
     node.record(std::iter::empty());
     for n in 0..4 {
@@ -34,11 +37,19 @@ pub fn presence_messages(data: &[u8]) {
     let mut topic = TopicPresence::default();
     let mut rest = data;
     while let Some((length, after)) = rest.split_first_chunk::<2>() {
-        let (bytes, after) = after.split_at(usize::from(u16::from_be_bytes(*length)).min(after.len()));
+        let (bytes, after) =
+            after.split_at(usize::from(u16::from_be_bytes(*length)).min(after.len()));
         rest = after;
-        let Ok(message) = Message::decode(bytes) else { continue };
-        assert_eq!(Message::decode(&message.encode().unwrap()).unwrap(), message);
-        let Message::Presence(message) = message else { continue };
+        let Ok(message) = Message::decode(bytes) else {
+            continue;
+        };
+        assert_eq!(
+            Message::decode(&message.encode().unwrap()).unwrap(),
+            message
+        );
+        let Message::Presence(message) = message else {
+            continue;
+        };
         let mut out = Outcome::default();
         node.receive(&peer, message, &mut out);
         assert!(out.messages.len() <= BOUNDS.answer_pieces_max);
@@ -60,7 +71,10 @@ pub fn presence_messages(data: &[u8]) {
             }
         }
         let known = node.of(&peer).unwrap();
-        assert!(known.iter().eq(told.iter()), "what is known is what was told");
+        assert!(
+            known.iter().eq(told.iter()),
+            "what is known is what was told"
+        );
         assert!(known.len() <= BOUNDS.entries_max && known.bytes() <= BOUNDS.entries_bytes_max);
         assert_eq!((node.own().version(), node.own().hash()), own);
         // Clients can read it.

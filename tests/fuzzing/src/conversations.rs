@@ -15,19 +15,24 @@ use crate::echo::never_echoes;
 
 pub fn requests(text: &str, limits: &Limits) {
     never_echoes(text, |text| {
-        read_object::<TurnRequest>(text).and_then(|turn| turn.read(false, limits)).err()
+        read_object::<TurnRequest>(text)
+            .and_then(|turn| turn.read(false, limits))
+            .err()
     });
     never_echoes(text, |text| {
-        read_object::<AnswersRequest>(text).and_then(|mut answers| answers.check(limits)).err()
+        read_object::<AnswersRequest>(text)
+            .and_then(|mut answers| answers.check(limits))
+            .err()
     });
 }
 
 /// Whatever list of chunks is accepted can be folded.
 pub fn parts(json: &Json, limits: &Limits) {
-    let (mut log, mut fold, mut kept) = (StreamLog::default(), Fold::default(), KeptText::default());
+    let (mut log, mut fold, mut kept) =
+        (StreamLog::default(), Fold::default(), KeptText::default());
     for sent in json.parse::<Vec<Json>>().unwrap_or_default() {
-        let Ok(new) =
-            read_object::<ChunkRequest>(sent.as_str()).and_then(|sent| sent.into_chunk(None, limits))
+        let Ok(new) = read_object::<ChunkRequest>(sent.as_str())
+            .and_then(|sent| sent.into_chunk(None, limits))
         else {
             continue;
         };
@@ -37,9 +42,14 @@ pub fn parts(json: &Json, limits: &Limits) {
             header.restart.is_none() && PartKind::OF_WORKERS.contains(&header.kind),
             "a worker forges nothing"
         );
-        kept.prepend_to(&chunk.body).parse::<Json>().expect("a spliced body is JSON");
+        kept.prepend_to(&chunk.body)
+            .parse::<Json>()
+            .expect("a spliced body is JSON");
         kept.add(&chunk);
         fold.add(&chunk);
     }
-    assert!(fold.into_ended(Some(json)).is_sorted_by_key(|part| part.seq));
+    assert!(
+        fold.into_ended(Some(json))
+            .is_sorted_by_key(|part| part.seq)
+    );
 }

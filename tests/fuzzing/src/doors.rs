@@ -26,11 +26,23 @@ const WAITING: &str = r#"[{"type":"text","text":"été","seq":1},{"type":"tool_c
     {"type":"wait","questions":[{"id":"q","kind":"approval","call":"c"},{"id":"r","kind":"tool","call":"c"}],"seq":3}]"#;
 
 fn turn(parts: Vec<Part>) -> Turn {
-    Turn { id: TASK, status: None, message: None, context: None, options: None, parts }
+    Turn {
+        id: TASK,
+        status: None,
+        message: None,
+        context: None,
+        options: None,
+        parts,
+    }
 }
 
 fn task() -> Task {
-    TaskRequest::default().into_task(TASK, AgentId::from_bytes([1; 16]), None, Timestamp::default())
+    TaskRequest::default().into_task(
+        TASK,
+        AgentId::from_bytes([1; 16]),
+        None,
+        Timestamp::default(),
+    )
 }
 
 fn exchanges(turn: Turn, is_of_end_user: bool) -> [Exchange; 5] {
@@ -59,26 +71,32 @@ pub fn door_requests(bytes: &[u8]) {
         let _any = call.answers(&open, Respondent::Client);
         relay(&call.turn());
     }
-    let Ok(body) = Object::read(bytes, DEPTH_MAX) else { return };
+    let Ok(body) = Object::read(bytes, DEPTH_MAX) else {
+        return;
+    };
     assert_eq!(Object::read(&body.encode(), DEPTH_MAX).as_ref(), Ok(&body));
     match ai_sdk::request::Request::read(&body).map(|request| request.action) {
         Ok(ai_sdk::request::Action::Send(last)) => relay_last(*last),
         Ok(ai_sdk::request::Action::Continue(sent)) => {
-            ai_sdk::encoder::MessageEncoder::new(TASK.to_string(), Respondent::Client, Some(sent)).begin(
-                &parts,
-                true,
-                &mut Vec::new(),
-            );
+            ai_sdk::encoder::MessageEncoder::new(TASK.to_string(), Respondent::Client, Some(sent))
+                .begin(&parts, true, &mut Vec::new());
         }
         Err(_) => {}
     }
     if let Ok(run) = ag_ui::request::Run::read(&body) {
-        assert!(run.answer(&open[0]).is_none_or(|answer| open[0].takes(&answer.value.unwrap())));
+        assert!(
+            run.answer(&open[0])
+                .is_none_or(|answer| open[0].takes(&answer.value.unwrap()))
+        );
         run.new_message().into_iter().flatten().for_each(relay_last);
     }
     if let Ok(request) = openai::request::Request::read(&body) {
         assert!(
-            request.answers(TASK, &parts).0.iter().all(|answer| answer.question == "r"),
+            request
+                .answers(TASK, &parts)
+                .0
+                .iter()
+                .all(|answer| answer.question == "r"),
             "a result approves nothing"
         );
         request.task(true).iter().for_each(relay);
@@ -88,17 +106,23 @@ pub fn door_requests(bytes: &[u8]) {
     }
     if let Ok(request) = responses::request::Request::read(&body) {
         let _any = request.with_history(&task(), &parts);
-        for answer in request.after(&task(), &parts).into_iter().flat_map(|next| next.answers) {
+        for answer in request
+            .after(&task(), &parts)
+            .into_iter()
+            .flat_map(|next| next.answers)
+        {
             assert!(
-                open.iter()
-                    .any(|asked| asked.id == answer.question && asked.takes(answer.value.as_ref().unwrap()))
+                open.iter().any(|asked| asked.id == answer.question
+                    && asked.takes(answer.value.as_ref().unwrap()))
             );
         }
         request.first_turn(true).iter().for_each(relay);
         relay(&request.later_turn(false, None));
     }
     let _any = mcp::elicited(&open[1], &body, |_| false);
-    mcp::Arguments::read(&body).iter().for_each(|arguments| relay(&arguments.turn()));
+    mcp::Arguments::read(&body)
+        .iter()
+        .for_each(|arguments| relay(&arguments.turn()));
 }
 
 fn relay_last(mut last: LastMessage) {
@@ -108,7 +132,9 @@ fn relay_last(mut last: LastMessage) {
 
 fn relay(request: &TurnRequest) {
     for is_trusted in [true, false] {
-        let Ok((input, _)) = request.read(is_trusted, &Limits::default()) else { continue };
+        let Ok((input, _)) = request.read(is_trusted, &Limits::default()) else {
+            continue;
+        };
         let turn = Json::of(&Object::of(Some(&Json::of(&input))).with("id", &TASK))
             .parse()
             .expect("a turn can be read back");
@@ -132,7 +158,9 @@ fn relay(request: &TurnRequest) {
 fn read(decoder: Box<dyn Decoder>, bytes: &[u8], step: usize) -> (Vec<Part>, Outcome) {
     let mut reader = ResponseReader::new(decoder);
     let mut parts = Vec::new();
-    let outcome = bytes.chunks(step).find_map(|piece| reader.push(piece, &mut parts));
+    let outcome = bytes
+        .chunks(step)
+        .find_map(|piece| reader.push(piece, &mut parts));
     let outcome = outcome.unwrap_or_else(|| reader.end(&mut parts));
     (parts, outcome)
 }
@@ -147,13 +175,20 @@ pub fn relay_responses(bytes: &[u8]) {
         let mut log = StreamLog::default();
         let mut stream = Vec::new();
         // Twice, for a restart between them.
-        for (attempt, fields) in
-            [1, 2].into_iter().flat_map(|attempt| sent.iter().map(move |fields| (attempt, fields)))
+        for (attempt, fields) in [1, 2]
+            .into_iter()
+            .flat_map(|attempt| sent.iter().map(move |fields| (attempt, fields)))
         {
             let request: ChunkRequest = read_object(Json::of(fields).as_str()).unwrap();
-            let new = request.into_chunk(None, &Limits::default()).expect("a decoder writes valid parts");
+            let new = request
+                .into_chunk(None, &Limits::default())
+                .expect("a decoder writes valid parts");
             stream.push(log.append(
-                new.under(ChunkClaim { attempt, resume: false, is_last: false }),
+                new.under(ChunkClaim {
+                    attempt,
+                    resume: false,
+                    is_last: false,
+                }),
                 Timestamp::default(),
             ));
         }
@@ -162,12 +197,17 @@ pub fn relay_responses(bytes: &[u8]) {
 }
 
 fn follow_at_all_doors(stream: &[Chunk]) -> Output {
-    let body =
-        Object::read(br#"{"threadId":"t","runId":"r","model":"m","messages":[{"role":"user"}]}"#, DEPTH_MAX)
-            .unwrap();
+    let body = Object::read(
+        br#"{"threadId":"t","runId":"r","model":"m","messages":[{"role":"user"}]}"#,
+        DEPTH_MAX,
+    )
+    .unwrap();
     let now = Timestamp::default();
     let view = a2a::view::TaskView::of_new(turn(Vec::new()), "context".into(), now, None);
-    follow(a2a::encoder::TaskEncoder::new(Json::null(), view, Flow::End), stream);
+    follow(
+        a2a::encoder::TaskEncoder::new(Json::null(), view, Flow::End),
+        stream,
+    );
     follow(
         openai::encoder::CompletionEncoder::new(
             &openai::request::Request::read(&body).unwrap(),
@@ -187,8 +227,14 @@ fn follow_at_all_doors(stream: &[Chunk]) -> Output {
         stream,
     );
     let head = responses::head::Head::of(&task(), 0);
-    follow(responses::encoder::ResponseEncoder::new(head, None, true), stream);
-    follow(ai_sdk::encoder::MessageEncoder::new(TASK.to_string(), Respondent::Client, None), stream)
+    follow(
+        responses::encoder::ResponseEncoder::new(head, None, true),
+        stream,
+    );
+    follow(
+        ai_sdk::encoder::MessageEncoder::new(TASK.to_string(), Respondent::Client, None),
+        stream,
+    )
 }
 
 fn follow(encoder: impl Encoder, stream: &[Chunk]) -> Output {

@@ -13,7 +13,11 @@ const TRIED_MAX: usize = 12;
 /// Puts the marker in the place of each string and number of a JSON text, and looks for it in what is refused.
 pub fn never_echoes(text: &str, read: impl Fn(&str) -> Option<Refusal>) {
     for (from, to) in tokens(text).into_iter().take(TRIED_MAX) {
-        let new = if text[from..].starts_with('"') { format!("\"{MARKER}\"") } else { NUMBER.to_owned() };
+        let new = if text[from..].starts_with('"') {
+            format!("\"{MARKER}\"")
+        } else {
+            NUMBER.to_owned()
+        };
         let marked = format!("{}{new}{}", &text[..from], &text[to..]);
         if let Some(refusal) = read(&marked) {
             check(&refusal);
@@ -27,13 +31,19 @@ pub fn never_echoes(text: &str, read: impl Fn(&str) -> Option<Refusal>) {
 /// That a refusal holds no marker.
 pub fn check(refusal: &Refusal) {
     let said = format!("{:?} {:?} {refusal}", refusal.field, refusal.message);
-    assert!(!said.contains(MARKER) && !said.contains(NUMBER), "what was sent is repeated: {said}");
+    assert!(
+        !said.contains(MARKER) && !said.contains(NUMBER),
+        "what was sent is repeated: {said}"
+    );
     is_sound(refusal);
 }
 
 /// That a refusal can be told: it is of the client's making, short, and its answer is one line of JSON with its reason.
 pub fn is_sound(refusal: &Refusal) {
-    assert!((400..500).contains(&refusal.code.http_status()), "{refusal:?}");
+    assert!(
+        (400..500).contains(&refusal.code.http_status()),
+        "{refusal:?}"
+    );
     assert_ne!(refusal.code, ErrorCode::Unauthenticated);
     let response = refusal.response();
     assert!(response.as_bytes().len() < 1_024, "{refusal:?}");
@@ -59,7 +69,8 @@ fn tokens(text: &str) -> Vec<(usize, usize)> {
                 at = (at + 1).min(bytes.len());
             }
             b'-' | b'0'..=b'9' => {
-                while at < bytes.len() && matches!(bytes[at], b'-' | b'+' | b'.' | b'0'..=b'9' | b'e' | b'E')
+                while at < bytes.len()
+                    && matches!(bytes[at], b'-' | b'+' | b'.' | b'0'..=b'9' | b'e' | b'E')
                 {
                     at += 1;
                 }
@@ -83,7 +94,9 @@ mod tests {
     #[test]
     #[should_panic(expected = "what was sent is repeated")]
     fn a_value_that_is_repeated_is_found() {
-        never_echoes(r#"{"a":[1,"b"]}"#, |text| Some(Refusal::invalid(text.split('"').nth(3)?)));
+        never_echoes(r#"{"a":[1,"b"]}"#, |text| {
+            Some(Refusal::invalid(text.split('"').nth(3)?))
+        });
     }
 
     #[test]

@@ -1,7 +1,9 @@
 //! WebSocket frames: what a client sends, and what the server does.
 
 use muster_protocol::limits::{CONTROL_PAYLOAD_BYTES_MAX, WEBSOCKET_HEADER_BYTES_MAX};
-use muster_protocol::wire::websocket::{Decoded, Decoder, DecoderLimits, Opcode, ProtocolError, encoder};
+use muster_protocol::wire::websocket::{
+    Decoded, Decoder, DecoderLimits, Opcode, ProtocolError, encoder,
+};
 
 /// What a connection makes of its bytes, in order.
 #[derive(Debug, PartialEq, Eq)]
@@ -20,7 +22,9 @@ enum Seen {
 /// The first byte chooses the limits and how the rest is cut; the rest is the stream, and the payload of frames that
 /// are made here.
 pub fn websocket_frames(data: &[u8]) {
-    let Some((&shape, stream)) = data.split_first() else { return };
+    let Some((&shape, stream)) = data.split_first() else {
+        return;
+    };
     let limits = DecoderLimits {
         message_bytes_max: 16 << usize::from(shape & 7),
         fragments_max: 1 + usize::from(shape >> 3 & 3),
@@ -41,13 +45,17 @@ fn run(stream: &[u8], step: usize, limits: DecoderLimits) -> Vec<Seen> {
     let mut fed = stream.chunks(step);
     loop {
         let here = pending.len();
-        let before: Vec<u8> = pending.iter().take(WEBSOCKET_HEADER_BYTES_MAX).copied().collect();
+        let before: Vec<u8> = pending
+            .iter()
+            .take(WEBSOCKET_HEADER_BYTES_MAX)
+            .copied()
+            .collect();
         let (consumed, what) = match decoder.decode(&mut pending, limits) {
             Ok(Decoded::Incomplete { need }) => {
                 assert!(need > here, "it waits for what it has");
                 // A length that was announced is believed no further than a message may be long.
-                let most =
-                    limits.message_bytes_max.max(CONTROL_PAYLOAD_BYTES_MAX) + WEBSOCKET_HEADER_BYTES_MAX;
+                let most = limits.message_bytes_max.max(CONTROL_PAYLOAD_BYTES_MAX)
+                    + WEBSOCKET_HEADER_BYTES_MAX;
                 assert!(need <= most, "{need} bytes are waited for, of {most}");
                 assert!(pending.starts_with(&before), "what waits was changed");
                 let Some(more) = fed.next() else {
@@ -72,9 +80,9 @@ fn run(stream: &[u8], step: usize, limits: DecoderLimits) -> Vec<Seen> {
             }
             Ok(Decoded::Pong { consumed, .. }) => (consumed, Seen::Pong),
             Ok(Decoded::Close { code, .. }) => {
-                assert!(
-                    code.is_none_or(|code| (1_000..5_000).contains(&code) && !(1_004..1_007).contains(&code))
-                );
+                assert!(code.is_none_or(
+                    |code| (1_000..5_000).contains(&code) && !(1_004..1_007).contains(&code)
+                ));
                 seen.push(Seen::Close(code));
                 return seen;
             }
@@ -84,7 +92,10 @@ fn run(stream: &[u8], step: usize, limits: DecoderLimits) -> Vec<Seen> {
                 return seen;
             }
         };
-        assert!(0 < consumed && consumed <= here, "{consumed} bytes were taken of {here}");
+        assert!(
+            0 < consumed && consumed <= here,
+            "{consumed} bytes were taken of {here}"
+        );
         pending.drain(..consumed);
         seen.push(what);
     }
@@ -106,21 +117,37 @@ pub fn client_frame(first: u8, mask: [u8; 4], payload: &[u8]) -> Vec<u8> {
         }
     }
     frame.extend_from_slice(&mask);
-    frame.extend(payload.iter().zip(mask.iter().cycle()).map(|(byte, mask)| byte ^ mask));
+    frame.extend(
+        payload
+            .iter()
+            .zip(mask.iter().cycle())
+            .map(|(byte, mask)| byte ^ mask),
+    );
     frame
 }
 
 /// What a client sends arrives as it was, in one frame or in several with a ping between them.
 fn comes_back(shape: u8, payload: &[u8]) {
-    let limits = DecoderLimits { message_bytes_max: payload.len(), fragments_max: 3 };
+    let limits = DecoderLimits {
+        message_bytes_max: payload.len(),
+        fragments_max: 3,
+    };
     let mask = [shape, shape.rotate_left(3), !shape, 0x5A];
     let wanted = match std::str::from_utf8(payload) {
         Ok(text) => Seen::Text(text.to_owned()),
         Err(_) => Seen::Binary(payload.to_vec()),
     };
-    let opcode = if matches!(wanted, Seen::Text(_)) { 0x1 } else { 0x2 };
+    let opcode = if matches!(wanted, Seen::Text(_)) {
+        0x1
+    } else {
+        0x2
+    };
     let at = payload.len() * usize::from(shape) / 256;
-    let whole = run(&client_frame(0x80 | opcode, mask, payload), usize::MAX, limits);
+    let whole = run(
+        &client_frame(0x80 | opcode, mask, payload),
+        usize::MAX,
+        limits,
+    );
     let parts = [
         client_frame(opcode, mask, &payload[..at]),
         client_frame(0x89, mask, &[shape]),
@@ -133,8 +160,14 @@ fn comes_back(shape: u8, payload: &[u8]) {
     assert_eq!(parts.get(2), Some(&wanted));
     // One byte less allowed, and it is too large: the bound is that of the message, not of a frame.
     if let Some(less) = payload.len().checked_sub(1) {
-        let limits = DecoderLimits { message_bytes_max: less, ..limits };
-        for frames in [client_frame(0x80 | opcode, mask, payload), client_frame(opcode, mask, payload)] {
+        let limits = DecoderLimits {
+            message_bytes_max: less,
+            ..limits
+        };
+        for frames in [
+            client_frame(0x80 | opcode, mask, payload),
+            client_frame(opcode, mask, payload),
+        ] {
             let refused = run(&frames, usize::MAX, limits);
             assert!(
                 matches!(refused[..], [Seen::Broken(error)] if error.code.number() == 1_009),
@@ -154,9 +187,10 @@ fn server_frame(payload: &[u8]) {
     let (announced, header) = match &built[..] {
         [0x82, short @ 0..=125, ..] => (usize::from(*short), 2),
         [0x82, 126, high, low, ..] => (usize::from(u16::from_be_bytes([*high, *low])), 4),
-        [0x82, 127, rest @ ..] => {
-            (usize::try_from(u64::from_be_bytes(rest[..8].try_into().unwrap())).unwrap(), 10)
-        }
+        [0x82, 127, rest @ ..] => (
+            usize::try_from(u64::from_be_bytes(rest[..8].try_into().unwrap())).unwrap(),
+            10,
+        ),
         other => panic!("not a header: {:?}", &other[..other.len().min(10)]),
     };
     assert_eq!((announced, &built[header..]), (payload.len(), payload));

@@ -4,9 +4,14 @@ use muster_protocol::streams::lines::{Lines, TooLong};
 
 /// The first byte says how large the parts are in which the rest arrives, and how long a line may be.
 pub fn chunk_lines(data: &[u8]) {
-    let Some((first, text)) = data.split_first() else { return };
+    let Some((first, text)) = data.split_first() else {
+        return;
+    };
     let (part_bytes, bytes_max) = (usize::from(first % 8) + 1, usize::from(first / 8) * 4);
-    assert_eq!(in_parts(text, part_bytes, bytes_max), at_once(text, bytes_max));
+    assert_eq!(
+        in_parts(text, part_bytes, bytes_max),
+        at_once(text, bytes_max)
+    );
 }
 
 /// The numbered lines, and the number of the one that was too long.
@@ -34,7 +39,10 @@ fn in_parts(text: &[u8], part_bytes: usize, bytes_max: usize) -> Read {
 /// The same by other means.
 fn at_once(text: &[u8], bytes_max: usize) -> Read {
     let is_second_half = |at: usize| text[at] == b'\n' && at > 0 && text[at - 1] == b'\r';
-    let text: Vec<u8> = (0..text.len()).filter(|at| !is_second_half(*at)).map(|at| text[at]).collect();
+    let text: Vec<u8> = (0..text.len())
+        .filter(|at| !is_second_half(*at))
+        .map(|at| text[at])
+        .collect();
     let mut found = Vec::new();
     for (number, line) in (1..).zip(text.split(|byte| matches!(byte, b'\n' | b'\r'))) {
         if line.len() > bytes_max {

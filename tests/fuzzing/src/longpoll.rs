@@ -2,7 +2,9 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use muster_protocol::wire::phoenix::longpoll::{BodyForm, Posted, PostedMessages, Token, split_query};
+use muster_protocol::wire::phoenix::longpoll::{
+    BodyForm, Posted, PostedMessages, Token, split_query,
+};
 
 /// Bytes of a message, at most: small, so that the fuzzer comes to the bound.
 const MESSAGE_BYTES_MAX: usize = 256;
@@ -28,7 +30,9 @@ fn posted(form: BodyForm, body: &[u8]) {
         match message {
             Ok(Posted::Text(text)) => {
                 assert!(!text.is_empty() && text.len() <= MESSAGE_BYTES_MAX);
-                assert!(form == BodyForm::Whole || !text.contains('\n') && text.starts_with(['[', '{']));
+                assert!(
+                    form == BodyForm::Whole || !text.contains('\n') && text.starts_with(['[', '{'])
+                );
                 again.extend_from_slice(text.as_bytes());
                 read.push(Posted::Text(text));
             }
@@ -44,10 +48,17 @@ fn posted(form: BodyForm, body: &[u8]) {
                 continue;
             }
         }
-        again.extend_from_slice(if form == BodyForm::Lines { b"\r\n" } else { b"" });
+        again.extend_from_slice(if form == BodyForm::Lines {
+            b"\r\n"
+        } else {
+            b""
+        });
     }
     assert!(messages.next().is_none());
-    assert!(form == BodyForm::Lines || read.len() <= 1, "a whole body is one message");
+    assert!(
+        form == BodyForm::Lines || read.len() <= 1,
+        "a whole body is one message"
+    );
     let reread: Result<Vec<_>, _> = PostedMessages::new(form, &again, MESSAGE_BYTES_MAX).collect();
     assert_eq!(reread.as_deref(), Ok(read.as_slice()));
 }
@@ -60,7 +71,13 @@ fn tokens(query: &str) {
         return;
     };
     let shown = format!("token={}", token.reveal());
-    assert!(query.split('&').any(|segment| segment == shown), "another spelling of a token");
+    assert!(
+        query.split('&').any(|segment| segment == shown),
+        "another spelling of a token"
+    );
     assert!(Token::presented(&token.reveal()).is_some_and(|same| same.matches(&token)));
-    assert_eq!(rest.split('&').count().max(1), query.split('&').count().saturating_sub(1).max(1));
+    assert_eq!(
+        rest.split('&').count().max(1),
+        query.split('&').count().saturating_sub(1).max(1)
+    );
 }

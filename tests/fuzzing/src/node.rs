@@ -37,11 +37,14 @@ fn as_task(body: &[u8], limits: &Limits) -> Result<(), Refusal> {
 
 fn as_hire(body: &[u8], limits: &Limits) -> Result<(), Refusal> {
     let hire = read_body::<HireRequest>(body, limits.json_depth_max)?;
-    hire.task(AgentId::from_bytes([7; 16]), "code").check(limits)
+    hire.task(AgentId::from_bytes([7; 16]), "code")
+        .check(limits)
 }
 
 fn as_chunk(body: &[u8], limits: &Limits) -> Result<(), Refusal> {
-    read_body::<ChunkRequest>(body, limits.json_depth_max)?.into_chunk(None, limits).map(drop)
+    read_body::<ChunkRequest>(body, limits.json_depth_max)?
+        .into_chunk(None, limits)
+        .map(drop)
 }
 
 /// Every type that an endpoint takes as body.
@@ -85,7 +88,9 @@ const QUERIES: &[QueryReader] = &[
 
 /// The first byte chooses the type; the rest is the body, and a query string, and a cursor.
 pub fn request_bodies(data: &[u8]) {
-    let Some((&chosen, body)) = data.split_first() else { return };
+    let Some((&chosen, body)) = data.split_first() else {
+        return;
+    };
     let limits = Limits::default();
     let read = BODIES[usize::from(chosen) % BODIES.len()];
     let said = std::str::from_utf8(body);
@@ -96,7 +101,11 @@ pub fn request_bodies(data: &[u8]) {
     match read(body, &limits) {
         Ok(()) => assert!(!malformed, "what is no JSON was taken"),
         Err(refusal) => {
-            assert_eq!(refusal.code == ErrorCode::MalformedRequest, malformed, "{refusal:?}");
+            assert_eq!(
+                refusal.code == ErrorCode::MalformedRequest,
+                malformed,
+                "{refusal:?}"
+            );
             echo::is_sound(&refusal);
         }
     }
@@ -117,7 +126,11 @@ fn query(read: QueryReader, text: &str) {
     }
     for (at, _) in line.match_indices('=').take(8) {
         let end = line[at..].find('&').map_or(line.len(), |end| at + end);
-        for marked in ["zqxjvkw", "zqxjvkw:%20x,%20expected%20zqxjvkw", "918273645546372819x"] {
+        for marked in [
+            "zqxjvkw",
+            "zqxjvkw:%20x,%20expected%20zqxjvkw",
+            "918273645546372819x",
+        ] {
             let marked = format!("/?{}={marked}{}", &line[..at], &line[end..]);
             if let Ok(uri) = marked.parse::<Uri>()
                 && let Err(refusal) = read(&uri)
@@ -132,12 +145,16 @@ fn query(read: QueryReader, text: &str) {
 fn tool_arguments(text: &str) {
     let limits = Limits::default();
     never_echoes(text, |text| {
-        read_object::<ChunkRequest>(text).and_then(|chunk| chunk.into_chunk(None, &limits)).err()
+        read_object::<ChunkRequest>(text)
+            .and_then(|chunk| chunk.into_chunk(None, &limits))
+            .err()
     });
     never_echoes(text, |text| read_object::<arguments::ListTasks>(text).err());
     never_echoes(text, |text| read_object::<outcome::Completion>(text).err());
     never_echoes(text, |text| read_object::<outcome::Failure>(text).err());
-    never_echoes(text, |text| read_object::<outcome::HiringFailure>(text).err());
+    never_echoes(text, |text| {
+        read_object::<outcome::HiringFailure>(text).err()
+    });
     never_echoes(text, |text| read_object::<arguments::Message>(text).err());
     never_echoes(text, |text| arguments::id::<OfTask, TaskId>(text).err());
     never_echoes(text, |text| arguments::id::<OfHiring, HiringId>(text).err());
@@ -145,8 +162,14 @@ fn tool_arguments(text: &str) {
 
 /// A body as posted to `/mcp`; with a first byte that is odd, without sessions.
 pub fn mcp_messages(data: &[u8]) {
-    let Some((&chosen, body)) = data.split_first() else { return };
-    let generation = if chosen & 1 == 0 { McpGeneration::Sessions } else { McpGeneration::Stateless };
+    let Some((&chosen, body)) = data.split_first() else {
+        return;
+    };
+    let generation = if chosen & 1 == 0 {
+        McpGeneration::Sessions
+    } else {
+        McpGeneration::Stateless
+    };
     let limits = Limits::default();
     match envelope::read(body, generation, limits.json_depth_max) {
         Err(rejected) => {
@@ -154,18 +177,27 @@ pub fn mcp_messages(data: &[u8]) {
             assert!(matches!(rejected.code, -32_700 | -32_602..=-32_600));
             // An answer repeats the id, which the protocol allows to be a string or a whole number.
             let id = rejected.id.as_ref().map(|id| id.get());
-            assert!(id.is_none_or(|id| id.starts_with('"') || id.parse::<i64>().is_ok()), "{id:?}");
+            assert!(
+                id.is_none_or(|id| id.starts_with('"') || id.parse::<i64>().is_ok()),
+                "{id:?}"
+            );
         }
         Ok((kind, clean)) => {
             let text = std::str::from_utf8(clean.as_deref().unwrap_or(body)).expect("text");
             let (same, same_text) =
-                envelope::read(text.as_bytes(), generation, limits.json_depth_max).expect("the same");
+                envelope::read(text.as_bytes(), generation, limits.json_depth_max)
+                    .expect("the same");
             assert_eq!(same, kind);
-            assert!(same_text.is_none_or(|again| again == text), "what is clean stays");
+            assert!(
+                same_text.is_none_or(|again| again == text),
+                "what is clean stays"
+            );
             let value: Value = serde_json::from_str(text).expect("every reader takes it");
             assert_eq!(value["jsonrpc"], "2.0");
             assert_eq!(kind == Kind::Initialize, value["method"] == "initialize");
-            assert!(matches!(kind, Kind::Call | Kind::Other) || generation == McpGeneration::Sessions);
+            assert!(
+                matches!(kind, Kind::Call | Kind::Other) || generation == McpGeneration::Sessions
+            );
             if value["method"] == "tools/call" {
                 assert!(value["params"]["name"].is_string());
                 let arguments = &value["params"]["arguments"];
@@ -179,13 +211,20 @@ pub fn mcp_messages(data: &[u8]) {
 /// Parts, separated by NUL: the file; then `NAME=value` for variables and `name=value` for flags; then addresses as
 /// proxies write them.
 pub fn config(data: &[u8]) {
-    let Ok(text) = std::str::from_utf8(data) else { return };
+    let Ok(text) = std::str::from_utf8(data) else {
+        return;
+    };
     let mut parts = text.splitn(4, '\0');
     let mut part = || parts.next().unwrap_or_default();
     let (file, environment, flags, hops) = (part(), part(), part(), part());
     let pairs = |text: &str| -> Vec<(String, String)> {
-        let pairs = text.lines().take(16).filter_map(|line| line.split_once('='));
-        pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+        let pairs = text
+            .lines()
+            .take(16)
+            .filter_map(|line| line.split_once('='));
+        pairs
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .collect()
     };
     let (environment, flags) = (pairs(environment), pairs(flags));
     match combine(Some(("file", file)), &environment, &flags) {
@@ -196,22 +235,38 @@ pub fn config(data: &[u8]) {
 
 fn is_usable(config: &Config, hops: &str) {
     assert_eq!(config.check(), Ok(()));
-    assert!(config.origin_policy().is_ok_and(|policy| policy.allows(None)));
+    assert!(
+        config
+            .origin_policy()
+            .is_ok_and(|policy| policy.allows(None))
+    );
     // What `muster config` prints is a file that gives the same.
     let printed = toml::to_string(config).expect("a configuration can be printed");
-    assert_eq!(combine(Some(("printed", &printed)), &[], &[]).as_ref(), Ok(config));
-    for rate in [config.limits.connects_per_ip, config.limits.chunks_per_stream] {
+    assert_eq!(
+        combine(Some(("printed", &printed)), &[], &[]).as_ref(),
+        Ok(config)
+    );
+    for rate in [
+        config.limits.connects_per_ip,
+        config.limits.chunks_per_stream,
+    ] {
         let mut bucket = TokenBucket::new(rate, 0);
         assert_eq!(bucket.take(rate, 1, 0), Ok(()), "the first is let in");
         assert!(bucket.remaining(rate, u64::MAX) >= rate.burst.saturating_sub(1));
     }
     let limits = &config.limits;
-    for places in [limits.connections_max, limits.http_requests_in_flight_max, limits.store_queue_writes_max]
-    {
+    for places in [
+        limits.connections_max,
+        limits.http_requests_in_flight_max,
+        limits.store_queue_writes_max,
+    ] {
         // What a semaphore of tokio counts, above which it panics.
         assert!((1..=usize::MAX >> 3).contains(&places));
     }
-    assert!(config.accounts.session_ttl_ms > 0, "a session is over before it is had");
+    assert!(
+        config.accounts.session_ttl_ms > 0,
+        "a session is over before it is had"
+    );
     let trusted = Networks::parse(&config.http.trusted_proxies).expect("it was checked");
     let mut headers = http::HeaderMap::new();
     if let Ok(value) = hops.parse() {
@@ -219,7 +274,10 @@ fn is_usable(config: &Config, hops: &str) {
     }
     let peer = "10.0.0.1".parse().expect("an address");
     let client = client_address(peer, &headers, &trusted);
-    assert!(client == peer || trusted.contains(peer), "only a trusted proxy is believed");
+    assert!(
+        client == peer || trusted.contains(peer),
+        "only a trusted proxy is believed"
+    );
     assert!(client == peer || hops.contains(|c: char| c.is_ascii_hexdigit()));
     assert_eq!(limit_key(limit_key(client)), limit_key(client));
 }

@@ -8,7 +8,9 @@ use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::{Json, deeper_than, has_poisoned_key, read_object};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limits::Limits;
-use muster_protocol::money::negotiation::request::{AcceptRequest, OfferRequest, OpenRequest, RejectRequest};
+use muster_protocol::money::negotiation::request::{
+    AcceptRequest, OfferRequest, OpenRequest, RejectRequest,
+};
 use muster_protocol::money::negotiation::{agreement, check_reason};
 use muster_protocol::queues::request::{Ready, Release, Renewal, WorkRequest};
 use muster_protocol::signing::ServerKey;
@@ -23,12 +25,16 @@ use crate::echo::never_echoes;
 
 /// A payload as a connection hands it to a channel: checked JSON, in the form that is passed on.
 pub fn channel_payloads(data: &[u8]) {
-    let Ok(text) = std::str::from_utf8(data) else { return };
+    let Ok(text) = std::str::from_utf8(data) else {
+        return;
+    };
     let limits = Limits::default();
     if deeper_than(data, limits.json_depth_max) {
         return;
     }
-    let Ok(json) = serde_json::from_str::<Json>(text) else { return };
+    let Ok(json) = serde_json::from_str::<Json>(text) else {
+        return;
+    };
     let text = json.as_str();
     view(text);
     cursor(text);
@@ -44,12 +50,30 @@ pub fn channel_payloads(data: &[u8]) {
 }
 
 fn work(text: &str, limits: &Limits) {
-    never_echoes(text, |text| read_object::<Ready>(text).and_then(|said| said.read(limits)).err());
-    never_echoes(text, |text| read_object::<WorkRequest>(text).and_then(|said| said.read(limits)).err());
-    never_echoes(text, |text| read_object::<Renewal>(text).and_then(|said| said.read(limits)).err());
-    never_echoes(text, |text| read_object::<Release>(text).and_then(|said| said.read(limits)).err());
     never_echoes(text, |text| {
-        read_object(text).and_then(|said| QueueRecord::requested(&said, None, Timestamp::default())).err()
+        read_object::<Ready>(text)
+            .and_then(|said| said.read(limits))
+            .err()
+    });
+    never_echoes(text, |text| {
+        read_object::<WorkRequest>(text)
+            .and_then(|said| said.read(limits))
+            .err()
+    });
+    never_echoes(text, |text| {
+        read_object::<Renewal>(text)
+            .and_then(|said| said.read(limits))
+            .err()
+    });
+    never_echoes(text, |text| {
+        read_object::<Release>(text)
+            .and_then(|said| said.read(limits))
+            .err()
+    });
+    never_echoes(text, |text| {
+        read_object(text)
+            .and_then(|said| QueueRecord::requested(&said, None, Timestamp::default()))
+            .err()
     });
 }
 
@@ -64,7 +88,11 @@ fn task_channel(text: &str, limits: &Limits) {
     let read = |text: &str| on_channel::read_chunk(text, limits).map(|sent| sent.behind(None));
     if let Ok(chunk) = read(text) {
         assert!(chunk.bytes.len() <= limits.task_channel_chunk_bytes_max && chunk.seq <= SEQ_MAX);
-        assert_eq!(read(chunk.payload().as_str()).as_ref(), Ok(&chunk), "it arrives as it came");
+        assert_eq!(
+            read(chunk.payload().as_str()).as_ref(),
+            Ok(&chunk),
+            "it arrives as it came"
+        );
     }
 }
 
@@ -76,7 +104,11 @@ fn negotiation(text: &str, limits: &Limits) {
     };
     never_echoes(text, |text| open(text).err());
     if let Ok((other, id, request)) = open(text) {
-        assert_eq!(id.map(|id| id.to_string()), request.session_id, "a session has one name");
+        assert_eq!(
+            id.map(|id| id.to_string()),
+            request.session_id,
+            "a session has one name"
+        );
         assert!(request.signature.is_none() || id.is_some());
         assert!(request.to_agent_id.is_none_or(|to| other == Some(to)));
     }
@@ -98,7 +130,11 @@ fn view(text: &str) {
     let asked = serde_json::from_str::<Value>(text);
     let Ok(Value::Object(fields)) = asked else {
         if asked.is_ok() {
-            assert_eq!(View::parse(text), Ok(View::Full), "what is no object asks for nothing");
+            assert_eq!(
+                View::parse(text),
+                Ok(View::Full),
+                "what is no object asks for nothing"
+            );
         }
         return;
     };
@@ -114,7 +150,11 @@ fn view(text: &str) {
     if let Ok(View::Full) = View::parse(text) {
         assert_eq!(plain, Ok(View::Full), "{text}");
     }
-    let facts = Facts { capabilities: vec!["code".into()], reputation: 2.5, ..Facts::default() };
+    let facts = Facts {
+        capabilities: vec!["code".into()],
+        reputation: 2.5,
+        ..Facts::default()
+    };
     if let Ok(view) = plain {
         assert!(view != View::Nobody || !view.shows(&facts));
         assert!(view != View::Full || view.shows(&facts));
@@ -153,24 +193,36 @@ fn read_chunk(text: &str) -> Result<ChunkRequest, Refusal> {
 
 fn chunk(text: &str, limits: &Limits) {
     never_echoes(text, |text| {
-        read_chunk(text).and_then(|chunk| chunk.task().and(chunk.into_chunk(Some("key"), limits))).err()
+        read_chunk(text)
+            .and_then(|chunk| chunk.task().and(chunk.into_chunk(Some("key"), limits)))
+            .err()
     });
-    let Ok(request) = read_chunk(text) else { return };
+    let Ok(request) = read_chunk(text) else {
+        return;
+    };
     if let Ok(task) = request.task() {
         assert!(text.contains(&task.to_string()) || text.contains('\\'));
     }
     let given = request.idempotency_key.is_some();
-    let Ok(new) = request.into_chunk(Some("key"), limits) else { return };
+    let Ok(new) = request.into_chunk(Some("key"), limits) else {
+        return;
+    };
     assert!(new.content.text.len() <= limits.chunk_content_bytes_max);
     assert!(new.metadata.as_bytes().len() <= limits.chunk_metadata_bytes_max);
-    let key = new.idempotency_key.clone().expect("its own or the header's");
+    let key = new
+        .idempotency_key
+        .clone()
+        .expect("its own or the header's");
     assert!(given || key == "key");
     assert!(key.len() <= limits.idempotency_key_bytes_max && !key.chars().any(char::is_control));
     // Readers get what was sent, in one line of JSON.
     let mut log = StreamLog::default();
     let chunk = log.append(new.clone(), Timestamp::from_unix_ms(1));
     assert!(!chunk.body.as_str().contains(['\n', '\r']));
-    assert_eq!((chunk.seq, log.seq_of_key(&key), log.bytes()), (1, Some(1), chunk.weight()));
+    assert_eq!(
+        (chunk.seq, log.seq_of_key(&key), log.bytes()),
+        (1, Some(1), chunk.weight())
+    );
     #[derive(serde::Deserialize)]
     struct Body {
         seq: u64,
@@ -178,7 +230,10 @@ fn chunk(text: &str, limits: &Limits) {
         metadata: Json,
     }
     let body: Body = chunk.body.parse().expect("a body is JSON");
-    assert_eq!((body.seq, body.content, body.metadata), (1, new.content.behind(None).0, new.metadata));
+    assert_eq!(
+        (body.seq, body.content, body.metadata),
+        (1, new.content.behind(None).0, new.metadata)
+    );
 }
 
 fn metadata(json: &Json, limits: &Limits) {
@@ -188,13 +243,19 @@ fn metadata(json: &Json, limits: &Limits) {
         let new = serde_json::from_str::<Json>(text).ok()?;
         merge_metadata(&old, &new, limits).err()
     });
-    let Ok(merged) = merge_metadata(&old, json, limits) else { return };
+    let Ok(merged) = merge_metadata(&old, json, limits) else {
+        return;
+    };
     assert!(merged.as_bytes().len() <= limits.agent_metadata_bytes_max);
     assert!(!has_poisoned_key(&merged) && !merged.as_str().contains(['\n', '\r']));
     let fields: std::collections::BTreeMap<String, Json> = merged.parse().expect("an object");
     assert!(PROTECTED_KEYS.iter().all(|key| !fields.contains_key(*key)));
     assert!(fields.values().all(|value| *value != Json::null()));
-    assert_eq!(merge_metadata(&merged, json, limits), Ok(merged), "the same again changes nothing");
+    assert_eq!(
+        merge_metadata(&merged, json, limits),
+        Ok(merged),
+        "the same again changes nothing"
+    );
 }
 
 fn registration(text: &str, limits: &Limits) {

@@ -24,14 +24,22 @@ fn frames(text: &str) {
     let request = read(text, 64);
     let id = request.id.map(RawValue::get);
     let problem = match request.asked {
-        Ok(ClientRequest::Subscribe { channel, wishes, .. }) => {
+        Ok(ClientRequest::Subscribe {
+            channel, wishes, ..
+        }) => {
             assert_eq!(check_channel(&channel), Ok(()));
-            assert!(wishes.group.is_none_or(|group| !group.is_empty() && group.len() <= 64));
+            assert!(
+                wishes
+                    .group
+                    .is_none_or(|group| !group.is_empty() && group.len() <= 64)
+            );
             None
         }
         Ok(ClientRequest::Publish { channel, data, key }) => {
             assert_eq!(check_channel(&channel), Ok(()));
-            assert!(data_bytes(data.get()) <= DATA_BYTES_MAX && key.is_none_or(|key| !key.is_empty()));
+            assert!(
+                data_bytes(data.get()) <= DATA_BYTES_MAX && key.is_none_or(|key| !key.is_empty())
+            );
             None
         }
         Ok(ClientRequest::Send { to, .. }) => {
@@ -42,10 +50,12 @@ fn frames(text: &str) {
         Err(problem) => Some(problem),
     };
     let told = frame::error(problem.unwrap_or(Problem::InternalError), id);
-    let told: Value = serde_json::from_slice(&told).expect("a refusal is JSON, whatever it answers");
+    let told: Value =
+        serde_json::from_slice(&told).expect("a refusal is JSON, whatever it answers");
     assert_eq!(
         told["requestId"].as_str(),
-        id.and_then(|id| serde_json::from_str::<String>(id).ok()).as_deref()
+        id.and_then(|id| serde_json::from_str::<String>(id).ok())
+            .as_deref()
     );
     let _heard = ServerMessage::read(text);
 }
@@ -58,7 +68,9 @@ fn patterns(text: &str) {
     }
     assert!(agent_of(name).is_none() || name[..6].eq_ignore_ascii_case("agent-"));
     let _topic = topic_of(name, true);
-    let Ok(pattern) = Pattern::parse(pattern) else { return };
+    let Ok(pattern) = Pattern::parse(pattern) else {
+        return;
+    };
     assert!(pattern.covers(&pattern));
     if let Ok(other) = Pattern::parse(name)
         && pattern.covers(&other)

@@ -7,7 +7,8 @@ use muster_protocol::agents::agent::{AgentStatus, PricingModel, check_capabiliti
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::base::json::{
-    Json, LossyString, deeper_than, has_poisoned_key, read_object, without_lone_surrogates, write_string,
+    Json, LossyString, deeper_than, has_poisoned_key, read_object, without_lone_surrogates,
+    write_string,
 };
 use muster_protocol::base::json_display::{first_words, indented};
 use muster_protocol::base::time::Timestamp;
@@ -27,31 +28,61 @@ const DEPTH_MAX: usize = 64;
 
 /// Any text as JSON.
 pub fn json_values(data: &[u8]) {
-    let Ok(text) = std::str::from_utf8(data) else { return };
+    let Ok(text) = std::str::from_utf8(data) else {
+        return;
+    };
     let mut quoted = Vec::new();
     write_string(&mut quoted, text);
-    assert_eq!(serde_json::from_slice::<String>(&quoted).expect("a string"), text);
+    assert_eq!(
+        serde_json::from_slice::<String>(&quoted).expect("a string"),
+        text
+    );
 
     assert!(first_words(text, 20).chars().count() <= 21);
-    assert!(TraceParent::parse(text).is_none_or(|read| TraceParent::parse(&read.to_string()) == Some(read)));
+    assert!(
+        TraceParent::parse(text)
+            .is_none_or(|read| TraceParent::parse(&read.to_string()) == Some(read))
+    );
 
     let clean = without_lone_surrogates(text);
-    assert_eq!(without_lone_surrogates(&clean), clean, "what is clean stays");
+    assert_eq!(
+        without_lone_surrogates(&clean),
+        clean,
+        "what is clean stays"
+    );
     echo::never_echoes(text, |text| read_object::<Object>(text).err());
     let Ok(json) = serde_json::from_str::<Json>(text) else {
-        assert!(serde_json::from_str::<Value>(text).is_err(), "JSON is taken");
+        assert!(
+            serde_json::from_str::<Value>(text).is_err(),
+            "JSON is taken"
+        );
         return;
     };
     is_passed_on(text, &json);
     if let Ok(LossyString(read)) = json.parse() {
         // Once passed on it has no lone surrogates, so that everybody reads the same.
         assert_eq!(json.parse::<String>().expect("a string"), read);
-        assert_eq!(serde_json::from_str::<LossyString>(text).expect("the same").0, read);
+        assert_eq!(
+            serde_json::from_str::<LossyString>(text)
+                .expect("the same")
+                .0,
+            read
+        );
     }
-    let Ok(value) = json.parse::<Value>() else { return };
-    assert_eq!(serde_json::from_str::<Value>(&indented(json.as_str())).expect("still JSON"), value);
+    let Ok(value) = json.parse::<Value>() else {
+        return;
+    };
+    assert_eq!(
+        serde_json::from_str::<Value>(&indented(json.as_str())).expect("still JSON"),
+        value
+    );
     let mut metadata = Some(json.clone());
-    TraceParent { trace: [1; 16], span: [2; 8], flags: 1 }.add_to(&mut metadata);
+    TraceParent {
+        trace: [1; 16],
+        span: [2; 8],
+        flags: 1,
+    }
+    .add_to(&mut metadata);
     assert!(metadata.is_some_and(|traced| traced.parse::<Json>().is_ok()));
     nesting(&json, &value);
 }
@@ -60,9 +91,15 @@ type Object = std::collections::BTreeMap<String, Json>;
 
 fn is_passed_on(text: &str, json: &Json) {
     assert!(!json.as_str().contains(['\n', '\r']), "one line");
-    assert!(json.as_bytes().len() <= text.len(), "no longer than it came");
+    assert!(
+        json.as_bytes().len() <= text.len(),
+        "no longer than it came"
+    );
     assert_eq!(json.parse::<Json>().expect("JSON stays JSON"), *json);
-    assert_eq!(serde_json::to_string(json).expect("it is written"), json.as_str());
+    assert_eq!(
+        serde_json::to_string(json).expect("it is written"),
+        json.as_str()
+    );
     match (serde_json::from_str::<Value>(text), json.parse::<Value>()) {
         (Ok(before), Ok(after)) => assert_eq!(before, after),
         (Ok(_), Err(error)) => panic!("a reader is lost: {error}"),
@@ -70,7 +107,10 @@ fn is_passed_on(text: &str, json: &Json) {
         (Err(_), Err(error)) => {
             // Readers without a number of that size, or without a stack of that height.
             let said = error.to_string();
-            assert!(said.contains("out of range") || said.contains("recursion limit"), "{said}");
+            assert!(
+                said.contains("out of range") || said.contains("recursion limit"),
+                "{said}"
+            );
         }
     }
 }
@@ -98,8 +138,15 @@ fn nesting(json: &Json, value: &Value) {
     let plain = Json::of(value);
     let exact = depth(value);
     for depth_max in [0, 1, 2, exact.saturating_sub(1), exact, DEPTH_MAX] {
-        assert_eq!(deeper_than(plain.as_bytes(), depth_max), exact > depth_max, "{depth_max}");
-        assert!(exact <= depth_max || deeper_than(json.as_bytes(), depth_max), "{depth_max}");
+        assert_eq!(
+            deeper_than(plain.as_bytes(), depth_max),
+            exact > depth_max,
+            "{depth_max}"
+        );
+        assert!(
+            exact <= depth_max || deeper_than(json.as_bytes(), depth_max),
+            "{depth_max}"
+        );
     }
     if exact <= DEPTH_MAX {
         assert_eq!(has_poisoned_key(&plain), poisoned(value));
@@ -136,12 +183,21 @@ pub fn names(data: &[u8]) {
         }
     }
     typed_values(data);
-    let Ok(text) = std::str::from_utf8(data) else { return };
+    let Ok(text) = std::str::from_utf8(data) else {
+        return;
+    };
     if let Ok(id) = text.parse::<AgentId>() {
         let written = id.to_string();
-        assert_eq!(written.parse(), Ok(id), "an id is written in one of the forms in which it is read");
+        assert_eq!(
+            written.parse(),
+            Ok(id),
+            "an id is written in one of the forms in which it is read"
+        );
         assert_eq!(digits(&written), digits(text), "and is the same in all");
-        assert_eq!(serde_json::to_string(&id).expect("an id is written"), format!("\"{written}\""));
+        assert_eq!(
+            serde_json::to_string(&id).expect("an id is written"),
+            format!("\"{written}\"")
+        );
     }
     amounts(text);
     times(text);
@@ -153,7 +209,10 @@ pub fn names(data: &[u8]) {
 /// What an id is made of, whatever stands around and between.
 fn digits(id: &str) -> String {
     let id = id.to_ascii_lowercase();
-    id.trim_start_matches("urn:uuid:").chars().filter(char::is_ascii_hexdigit).collect()
+    id.trim_start_matches("urn:uuid:")
+        .chars()
+        .filter(char::is_ascii_hexdigit)
+        .collect()
 }
 
 fn typed_values(data: &[u8]) {
@@ -161,28 +220,53 @@ fn typed_values(data: &[u8]) {
     if let Ok(valid) = std::str::from_utf8(data) {
         assert_eq!(charset::without_mark(&text), charset::without_mark(valid));
     }
-    if let (Ok(ms), Some(former)) = (duration::parse_ms_or_seconds(&text), duration::former_ms(&text)) {
+    if let (Ok(ms), Some(former)) = (
+        duration::parse_ms_or_seconds(&text),
+        duration::former_ms(&text),
+    ) {
         assert_eq!(ms, former, "an accepted duration keeps its meaning");
     }
     if let Ok(zone) = time_zone::parse(&text) {
-        assert!(zone.iana_name().is_some_and(|name| time_zone::parse(name).is_ok()));
+        assert!(
+            zone.iana_name()
+                .is_some_and(|name| time_zone::parse(name).is_ok())
+        );
     }
     if let Ok(tags) = Tags::parse(&text, "tags") {
-        assert_eq!(Tags::parse(Json::of(&tags).as_str(), "tags").ok(), Some(tags));
+        assert_eq!(
+            Tags::parse(Json::of(&tags).as_str(), "tags").ok(),
+            Some(tags)
+        );
     }
     let (schema, typed) = text.split_once('\n').unwrap_or_default();
     let schema: Value = serde_json::from_str(schema).unwrap_or_default();
-    assert!(typed_value::read(&schema, typed).is_none_or(|value| typed_value::fits(&schema, &value)));
+    assert!(
+        typed_value::read(&schema, typed).is_none_or(|value| typed_value::fits(&schema, &value))
+    );
 }
 
 fn amounts(text: &str) {
     let exact = exact_micros(text);
-    assert_eq!(Amount::parse(text).ok().map(|amount| i128::from(amount.micros())), exact, "{text}");
-    let Ok(amount) = Amount::parse(text) else { return };
+    assert_eq!(
+        Amount::parse(text)
+            .ok()
+            .map(|amount| i128::from(amount.micros())),
+        exact,
+        "{text}"
+    );
+    let Ok(amount) = Amount::parse(text) else {
+        return;
+    };
     assert_eq!(Amount::parse(&amount.to_string()), Ok(amount));
     let json = serde_json::to_string(&amount).expect("an amount is written");
-    assert_eq!(serde_json::from_str::<Amount>(&json).expect("an amount is read"), amount);
-    assert_eq!(serde_json::from_str::<Amount>(&format!("\"{text}\"")).expect("a string"), amount);
+    assert_eq!(
+        serde_json::from_str::<Amount>(&json).expect("an amount is read"),
+        amount
+    );
+    assert_eq!(
+        serde_json::from_str::<Amount>(&format!("\"{text}\"")).expect("a string"),
+        amount
+    );
 }
 
 /// Digit by digit, in a type that cannot overflow before the bound is known to be passed.
@@ -202,23 +286,34 @@ fn exact_micros(text: &str) -> Option<i128> {
 }
 
 fn times(text: &str) {
-    let Ok(time) = Timestamp::parse(text) else { return };
+    let Ok(time) = Timestamp::parse(text) else {
+        return;
+    };
     assert_eq!(Timestamp::parse(&time.to_string()), Ok(time));
     let json = serde_json::to_string(&time).expect("a time is written");
-    assert_eq!(serde_json::from_str::<Timestamp>(&json).expect("a time is read"), time);
+    assert_eq!(
+        serde_json::from_str::<Timestamp>(&json).expect("a time is read"),
+        time
+    );
     assert_eq!(time.to_string().len(), 24);
 }
 
 fn topics(text: &str) {
     for mount in Mount::ALL {
-        let Some(topic) = Topic::parse(*mount, text) else { continue };
+        let Some(topic) = Topic::parse(*mount, text) else {
+            continue;
+        };
         let Some(name) = topic.name() else {
             let (_, id) = text.split_once(':').expect("a sort and an id");
             assert!(id.parse::<UserId>().is_err());
             continue;
         };
         let again = Topic::parse(*mount, &name).and_then(|topic| topic.name());
-        assert_eq!(again, Some(name), "a topic has one name, in whatever form its id came");
+        assert_eq!(
+            again,
+            Some(name),
+            "a topic has one name, in whatever form its id came"
+        );
     }
 }
 
@@ -228,25 +323,36 @@ fn keys(text: &str) {
         Ok(key) => {
             assert_eq!(PublicKey::parse(&key.to_base64()), Ok(key));
             assert_eq!(PublicKey::from_bytes(*key.as_bytes()), Some(key));
-            let hex: String = key.as_bytes().iter().map(|byte| format!("{byte:02x}")).collect();
+            let hex: String = key
+                .as_bytes()
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect();
             let bare = text.trim_end_matches('=');
-            let spellings = [STANDARD_NO_PAD.encode(key.as_bytes()), URL_SAFE_NO_PAD.encode(key.as_bytes())];
+            let spellings = [
+                STANDARD_NO_PAD.encode(key.as_bytes()),
+                URL_SAFE_NO_PAD.encode(key.as_bytes()),
+            ];
             assert!(
-                text.eq_ignore_ascii_case(&hex) || spellings.iter().any(|spelling| spelling == bare),
+                text.eq_ignore_ascii_case(&hex)
+                    || spellings.iter().any(|spelling| spelling == bare),
                 "{text}"
             );
         }
     }
     let key = PublicKey::parse("iojj3XQJ8ZX9UtstPLpdcspnCb8dlBIb83SIAbQPb1w=").expect("a key");
-    let refused = key.verify("statement", text).expect_err("nobody signed that");
+    let refused = key
+        .verify("statement", text)
+        .expect_err("nobody signed that");
     echo::is_sound(&refused);
 }
 
 fn words(text: &str) {
     let limits = Limits::default();
-    for status in
-        [TaskStatus::parse(text).map(TaskStatus::as_str), AgentStatus::parse(text).map(AgentStatus::as_str)]
-    {
+    for status in [
+        TaskStatus::parse(text).map(TaskStatus::as_str),
+        AgentStatus::parse(text).map(AgentStatus::as_str),
+    ] {
         assert!(status.is_none_or(|status| status == text));
     }
     assert!(PricingModel::parse(text).is_none_or(|model| model.as_str() == text));
@@ -257,9 +363,15 @@ fn words(text: &str) {
     let printable = |text: &str| !text.trim().is_empty() && !text.chars().any(char::is_control);
     for (checked, chars_max) in [
         (check_name(text, &limits), limits.name_chars_max),
-        (check_capabilities(&[text.to_owned()], &limits), limits.capability_chars_max),
+        (
+            check_capabilities(&[text.to_owned()], &limits),
+            limits.capability_chars_max,
+        ),
     ] {
-        assert_eq!(checked.is_ok(), printable(text) && text.chars().count() <= chars_max);
+        assert_eq!(
+            checked.is_ok(),
+            printable(text) && text.chars().count() <= chars_max
+        );
         if let Err(refusal) = checked {
             echo::is_sound(&refusal);
         }
@@ -273,5 +385,8 @@ fn words(text: &str) {
                 && text.len() <= limits.did_bytes_max
         );
     }
-    assert!(check_capabilities(&[text.to_owned(), text.to_owned()], &limits).is_err(), "each once");
+    assert!(
+        check_capabilities(&[text.to_owned(), text.to_owned()], &limits).is_err(),
+        "each once"
+    );
 }

@@ -48,7 +48,9 @@ impl Gate {
                 if its_way.load(Ordering::SeqCst) == Way::Closed as u8 {
                     continue;
                 }
-                let Ok(reached) = TcpStream::connect(("127.0.0.1", target)) else { continue };
+                let Ok(reached) = TcpStream::connect(("127.0.0.1", target)) else {
+                    continue;
+                };
                 for stream in [&dialled, &reached] {
                     stream.set_nodelay(true).unwrap();
                     its_open.lock().push(stream.try_clone().unwrap());
@@ -56,7 +58,9 @@ impl Gate {
                 let from = dialled.try_clone().unwrap();
                 let to = reached.try_clone().unwrap();
                 let (forth_way, back_way) = (its_way.clone(), its_way.clone());
-                std::thread::spawn(move || pass(from, to, &forth_way, &[Way::Silent, Way::SilentForth]));
+                std::thread::spawn(move || {
+                    pass(from, to, &forth_way, &[Way::Silent, Way::SilentForth])
+                });
                 std::thread::spawn(move || pass(reached, dialled, &back_way, &[Way::Silent]));
             }
         });
@@ -78,7 +82,10 @@ fn pass(mut from: TcpStream, mut to: TcpStream, way: &AtomicU8, silent: &[Way]) 
     let mut buffer = [0; 16 * 1_024];
     loop {
         let read = from.read(&mut buffer).unwrap_or(0);
-        while silent.iter().any(|silent| way.load(Ordering::SeqCst) == *silent as u8) {
+        while silent
+            .iter()
+            .any(|silent| way.load(Ordering::SeqCst) == *silent as u8)
+        {
             std::thread::sleep(LOOK);
         }
         if read == 0 || to.write_all(&buffer[..read]).is_err() {

@@ -1,6 +1,14 @@
 //! What the whole-system tests share: real nodes as processes, and who works with them.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
-#![allow(clippy::disallowed_methods, reason = "tests measure real time and read the environment")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a test that cannot go on ends"
+)]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "tests measure real time and read the environment"
+)]
 #![allow(clippy::print_stdout, reason = "figures are for people")]
 
 pub mod gate;
@@ -25,7 +33,10 @@ pub const OPERATOR: &str = "op_whole_system_tests";
 /// The root of the checkout.
 #[must_use]
 pub fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().unwrap()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("..")
+        .canonicalize()
+        .unwrap()
 }
 
 /// The binary that was built beside this test.
@@ -33,13 +44,20 @@ pub fn root() -> PathBuf {
 pub fn binary() -> PathBuf {
     let test = std::env::current_exe().unwrap();
     let found = test.parent().and_then(Path::parent).unwrap().join("muster");
-    assert!(found.exists(), "{} is missing: run `cargo build` first", found.display());
+    assert!(
+        found.exists(),
+        "{} is missing: run `cargo build` first",
+        found.display()
+    );
     found
 }
 
 /// Sends a process a signal, such as `STOP`.
 pub fn signal(pid: u32, signal: &str) {
-    let sent = Command::new("kill").args([format!("-{signal}"), pid.to_string()]).status().unwrap();
+    let sent = Command::new("kill")
+        .args([format!("-{signal}"), pid.to_string()])
+        .status()
+        .unwrap();
     assert!(sent.success(), "{signal} was not sent to {pid}");
 }
 
@@ -63,11 +81,25 @@ impl Node {
     /// The same under another program, such as a tracer.
     pub async fn start_under(wrapper: &[&str], folder: &Path, settings: &[&str]) -> Self {
         let address = format!("127.0.0.1:{}", free_port());
-        let operator =
-            HttpClient::new(&format!("http://{address}"), Some(OPERATOR.to_owned()), RootCertStore::empty());
-        let owned = |list: &[&str]| list.iter().map(|item| (*item).to_owned()).collect::<Vec<_>>();
+        let operator = HttpClient::new(
+            &format!("http://{address}"),
+            Some(OPERATOR.to_owned()),
+            RootCertStore::empty(),
+        );
+        let owned = |list: &[&str]| {
+            list.iter()
+                .map(|item| (*item).to_owned())
+                .collect::<Vec<_>>()
+        };
         let (settings, wrapper) = (owned(settings), owned(wrapper));
-        let mut node = Self { address, operator, folder: folder.to_owned(), settings, wrapper, child: None };
+        let mut node = Self {
+            address,
+            operator,
+            folder: folder.to_owned(),
+            settings,
+            wrapper,
+            child: None,
+        };
         node.launch().await;
         node
     }
@@ -77,18 +109,39 @@ impl Node {
         let mut words = self.wrapper.clone();
         words.push(binary().display().to_string());
         let mut command = Command::new(&words[0]);
-        command.args(&words[1..]).args(["serve", "--listen", &self.address, "--data-dir"]).arg(&self.folder);
+        command
+            .args(&words[1..])
+            .args(["serve", "--listen", &self.address, "--data-dir"])
+            .arg(&self.folder);
         for setting in &self.settings {
             command.args(["--set", setting]);
         }
-        let log = std::fs::File::options().create(true).append(true).open(self.log_path()).unwrap();
-        command.env("MUSTER_ADMIN_TOKEN", OPERATOR).stdout(Stdio::null()).stderr(log);
-        let child = command.spawn().unwrap_or_else(|error| panic!("cannot run {}: {error}", words[0]));
+        let log = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(self.log_path())
+            .unwrap();
+        command
+            .env("MUSTER_ADMIN_TOKEN", OPERATOR)
+            .stdout(Stdio::null())
+            .stderr(log);
+        let child = command
+            .spawn()
+            .unwrap_or_else(|error| panic!("cannot run {}: {error}", words[0]));
         self.child = Some(child);
         let end = Instant::now() + Duration::from_secs(60);
-        while self.operator.send(Method::GET, "/ready", None).await.is_err() {
+        while self
+            .operator
+            .send(Method::GET, "/ready", None)
+            .await
+            .is_err()
+        {
             let exited = self.child.as_mut().unwrap().try_wait().unwrap();
-            assert!(exited.is_none() && Instant::now() < end, "the node did not start:\n{}", self.log());
+            assert!(
+                exited.is_none() && Instant::now() < end,
+                "the node did not start:\n{}",
+                self.log()
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -131,8 +184,11 @@ impl Node {
             "pricing_model": "fixed",
         });
         let body = json!({ "agent": agent });
-        let registered =
-            self.operator.send(Method::POST, "/api/v1/agents/register", Some(&body)).await.unwrap();
+        let registered = self
+            .operator
+            .send(Method::POST, "/api/v1/agents/register", Some(&body))
+            .await
+            .unwrap();
         let key = registered["api_key"].as_str().unwrap().to_owned();
         Agent {
             id: registered["agent"]["id"].as_str().unwrap().to_owned(),
@@ -158,7 +214,11 @@ impl Agent {
     /// Gives a task to another agent; its id.
     pub async fn task_for(&self, provider: &Self) -> String {
         let body = json!({ "provider_agent_id": provider.id, "capability": "code", "input": null });
-        let task = self.client.send(Method::POST, "/api/v1/tasks", Some(&body)).await.unwrap();
+        let task = self
+            .client
+            .send(Method::POST, "/api/v1/tasks", Some(&body))
+            .await
+            .unwrap();
         task["id"].as_str().unwrap().to_owned()
     }
 
@@ -180,5 +240,9 @@ impl Agent {
 /// The size of a load: `short` in `scripts/test`, and `full` in `scripts/chaos full-size`.
 #[must_use]
 pub fn sized(short: u64, full: u64) -> u64 {
-    if std::env::var_os("TEST_FULL_SIZE").is_some() { full } else { short }
+    if std::env::var_os("TEST_FULL_SIZE").is_some() {
+        full
+    } else {
+        short
+    }
 }

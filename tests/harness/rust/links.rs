@@ -60,7 +60,10 @@ impl Links {
     pub fn new() -> Self {
         let (names, ports) = (["a", "b", "c", "d"], free_ports(4));
         let ports = std::array::from_fn(|at| (names[at], ports[at]));
-        Self { folder: tempfile::tempdir().unwrap(), ports }
+        Self {
+            folder: tempfile::tempdir().unwrap(),
+            ports,
+        }
     }
 
     /// Where logs and certificates are.
@@ -72,7 +75,11 @@ impl Links {
     /// Where a node listens for others.
     #[must_use]
     pub fn port(&self, name: &str) -> u16 {
-        self.ports.iter().find(|(known, _)| *known == name).unwrap().1
+        self.ports
+            .iter()
+            .find(|(known, _)| *known == name)
+            .unwrap()
+            .1
     }
 
     /// Drops all that one node says to another, or lets it through again; what the other says to it gets there.
@@ -81,14 +88,19 @@ impl Links {
         // Whichever of the two has dialled.
         for (end, name) in [("--dport", to), ("--sport", from)] {
             let port = self.port(name).to_string();
-            space.run(&["iptables", change, "INPUT", "-p", "tcp", end, &port, "-j", "DROP"]);
+            space.run(&[
+                "iptables", change, "INPUT", "-p", "tcp", end, &port, "-j", "DROP",
+            ]);
         }
     }
 
     /// Settings of a node on loopback that dials these.
     #[must_use]
     pub fn settings(&self, name: &str, peers: &[&str]) -> Vec<String> {
-        let peers: Vec<String> = peers.iter().map(|peer| format!("127.0.0.1:{}", self.port(peer))).collect();
+        let peers: Vec<String> = peers
+            .iter()
+            .map(|peer| format!("127.0.0.1:{}", self.port(peer)))
+            .collect();
         vec![
             format!("cluster.node={name}"),
             format!("cluster.listen=127.0.0.1:{}", self.port(name)),
@@ -107,9 +119,17 @@ impl Links {
     #[must_use]
     pub fn start(&self, name: &str, wrapper: &[&str], settings: &[String]) -> LinkNode {
         let path = self.folder().join(format!("{name}.log"));
-        let log = std::fs::File::options().create(true).append(true).open(&path).unwrap();
+        let log = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(&path)
+            .unwrap();
         let binary = std::env::current_exe().unwrap();
-        let binary = binary.parent().and_then(Path::parent).unwrap().join("link_node");
+        let binary = binary
+            .parent()
+            .and_then(Path::parent)
+            .unwrap()
+            .join("link_node");
         let mut words: Vec<String> = wrapper.iter().map(|&word| word.to_owned()).collect();
         words.push(binary.display().to_string());
         words.push("cluster.heartbeat_ms=200".to_owned());
@@ -117,13 +137,24 @@ impl Links {
         words.push(format!("cluster.down_after_ms={DOWN_AFTER_MS}"));
         words.extend_from_slice(settings);
         let mut command = Command::new(&words[0]);
-        command.args(&words[1..]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
+        command
+            .args(&words[1..])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(log);
         let mut child = command.spawn().unwrap();
         let (lines, received) = sync_channel(LINES_MAX);
         let output = child.stdout.take().unwrap();
         std::thread::spawn(move || read(BufReader::new(output), &lines));
         let input = child.stdin.take().unwrap();
-        LinkNode { name: name.to_owned(), child, input, lines: received, kept: Vec::new(), log: path }
+        LinkNode {
+            name: name.to_owned(),
+            child,
+            input,
+            lines: received,
+            kept: Vec::new(),
+            log: path,
+        }
     }
 }
 
@@ -136,7 +167,11 @@ impl Links {
             command.args(["--node", node]);
         }
         let output = command.output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
 }
 
@@ -153,7 +188,10 @@ impl Namespace {
         let added = Command::new("ip").args(["netns", "add", &name]).output();
         let added = added.expect("this test needs `ip`, of iproute2");
         let error = String::from_utf8_lossy(&added.stderr);
-        assert!(added.status.success(), "this test needs root, for a network namespace: {error}");
+        assert!(
+            added.status.success(),
+            "this test needs root, for a network namespace: {error}"
+        );
         let space = Self { name };
         space.run(&["ip", "link", "set", "lo", "up"]);
         space
@@ -167,15 +205,25 @@ impl Namespace {
 
     /// Runs a program in it.
     pub fn run(&self, words: &[&str]) {
-        let output = Command::new("ip").args(&self.prefix()[1..]).args(words).output().unwrap();
-        assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = Command::new("ip")
+            .args(&self.prefix()[1..])
+            .args(words)
+            .output()
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "{words:?}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
 }
 
 impl Drop for Namespace {
     fn drop(&mut self) {
         // What is left goes with the machine.
-        let _deleted = Command::new("ip").args(["netns", "delete", &self.name]).status();
+        let _deleted = Command::new("ip")
+            .args(["netns", "delete", &self.name])
+            .status();
     }
 }
 
@@ -274,10 +322,14 @@ impl LinkNode {
     pub fn wait_for(&mut self, event: &str, node: &str) -> String {
         let prefix = format!("{node}#");
         let is_it = |line: &Value| {
-            line["event"] == event && line["node"].as_str().is_some_and(|key| key.starts_with(&prefix))
+            line["event"] == event
+                && line["node"]
+                    .as_str()
+                    .is_some_and(|key| key.starts_with(&prefix))
         };
         let line = self.find(PATIENCE, is_it);
-        let line = line.unwrap_or_else(|| panic!("{node} is not {event} at {}:\n{}", self.name, self.log()));
+        let line = line
+            .unwrap_or_else(|| panic!("{node} is not {event} at {}:\n{}", self.name, self.log()));
         line["node"].as_str().unwrap().to_owned()
     }
 
@@ -288,7 +340,15 @@ impl LinkNode {
 
     /// The numbers of the next so many messages.
     pub fn messages(&mut self, count: usize) -> Vec<u64> {
-        (0..count).map(|_| self.next("message")["name"].as_str().unwrap().parse().unwrap()).collect()
+        (0..count)
+            .map(|_| {
+                self.next("message")["name"]
+                    .as_str()
+                    .unwrap()
+                    .parse()
+                    .unwrap()
+            })
+            .collect()
     }
 
     fn find(&mut self, within: Duration, is_it: impl Fn(&Value) -> bool) -> Option<Value> {
@@ -297,7 +357,10 @@ impl LinkNode {
         }
         let end = Instant::now() + within;
         loop {
-            match self.lines.recv_timeout(end.saturating_duration_since(Instant::now())) {
+            match self
+                .lines
+                .recv_timeout(end.saturating_duration_since(Instant::now()))
+            {
                 Ok(line) if is_it(&line) => return Some(line),
                 Ok(line) => self.kept.push(line),
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => return None,
@@ -314,7 +377,12 @@ impl LinkNode {
     /// What it says of another node.
     pub fn status_of(&mut self, node: &str) -> Option<Value> {
         let status = self.status();
-        status["nodes"].as_array().unwrap().iter().find(|known| known["name"] == node).cloned()
+        status["nodes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|known| known["name"] == node)
+            .cloned()
     }
 
     /// Moves its monotonic clock forward, before the next command.
@@ -376,17 +444,23 @@ impl LinkNode {
             .unwrap()
             .filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok())
             .filter_map(|link| {
-                Some(link.to_str()?.strip_prefix("socket:[")?.trim_end_matches(']').to_owned())
+                Some(
+                    link.to_str()?
+                        .strip_prefix("socket:[")?
+                        .trim_end_matches(']')
+                        .to_owned(),
+                )
             })
             .collect();
         let mut sockets = Vec::new();
         for table in ["tcp", "tcp6"] {
-            let text =
-                std::fs::read_to_string(format!("/proc/{}/net/{table}", self.pid())).unwrap_or_default();
+            let text = std::fs::read_to_string(format!("/proc/{}/net/{table}", self.pid()))
+                .unwrap_or_default();
             for line in text.lines().skip(1) {
                 let fields: Vec<&str> = line.split_whitespace().collect();
-                let port =
-                    |address: &str| u16::from_str_radix(address.rsplit(':').next().unwrap(), 16).unwrap();
+                let port = |address: &str| {
+                    u16::from_str_radix(address.rsplit(':').next().unwrap(), 16).unwrap()
+                };
                 if fields[3] == state && held.iter().any(|inode| inode == fields[9]) {
                     sockets.push((port(fields[1]), port(fields[2])));
                 }
@@ -399,7 +473,9 @@ impl LinkNode {
     #[must_use]
     pub fn connections_of(&self, ports: &[u16]) -> usize {
         let open = self.sockets("01");
-        open.iter().filter(|(local, remote)| ports.contains(local) || ports.contains(remote)).count()
+        open.iter()
+            .filter(|(local, remote)| ports.contains(local) || ports.contains(remote))
+            .count()
     }
 }
 

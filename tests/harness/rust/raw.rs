@@ -59,7 +59,8 @@ impl Raw {
     /// Connects with a receive buffer as small as the kernel allows, so that little is under way to one who does not read.
     #[must_use]
     pub fn connect_deaf(address: &str) -> Self {
-        let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+        let socket =
+            socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
         socket.set_recv_buffer_size(1).unwrap();
         let address: SocketAddr = address.parse().unwrap();
         socket.connect(&address.into()).unwrap();
@@ -121,7 +122,9 @@ impl Raw {
                         taken += count;
                         rest = &rest[count..];
                     }
-                    Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
+                    Err(error)
+                        if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) =>
+                    {
                         break 'rounds;
                     }
                     Err(error) if is_gone(&error) => break 'rounds,
@@ -162,7 +165,9 @@ impl Raw {
 
     /// Joins a topic, and has its answer.
     pub fn join(&mut self, topic: &str, payload: &str) -> Value {
-        self.send(&text(&format!(r#"["1","1","{topic}","phx_join",{payload}]"#)));
+        self.send(&text(&format!(
+            r#"["1","1","{topic}","phx_join",{payload}]"#
+        )));
         self.message()
     }
 
@@ -192,10 +197,15 @@ impl Raw {
 
     /// Hangs up without a goodbye.
     pub fn reset(self) {
-        socket2::SockRef::from(&self.0).set_linger(Some(Duration::ZERO)).unwrap();
+        socket2::SockRef::from(&self.0)
+            .set_linger(Some(Duration::ZERO))
+            .unwrap();
     }
 }
 
 fn is_gone(error: &std::io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe)
+    matches!(
+        error.kind(),
+        ErrorKind::ConnectionReset | ErrorKind::BrokenPipe
+    )
 }

@@ -33,7 +33,11 @@ impl Server {
     /// Whether there is a program to start.
     #[must_use]
     pub fn is_installed() -> bool {
-        Command::new(program()).arg("--version").stdout(Stdio::null()).status().is_ok()
+        Command::new(program())
+            .arg("--version")
+            .stdout(Stdio::null())
+            .status()
+            .is_ok()
     }
 
     #[must_use]
@@ -44,9 +48,17 @@ impl Server {
     /// The same with further arguments, such as `--requirepass`.
     #[must_use]
     pub fn start_with(arguments: &[&str]) -> Self {
-        let arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
+        let arguments = arguments
+            .iter()
+            .map(|&argument| argument.to_owned())
+            .collect();
         let folder = tempfile::tempdir().unwrap();
-        let mut server = Self { port: free_port(), folder, arguments, child: None };
+        let mut server = Self {
+            port: free_port(),
+            folder,
+            arguments,
+            child: None,
+        };
         server.launch();
         server
     }
@@ -56,16 +68,39 @@ impl Server {
         let port = self.port.to_string();
         let mut command = Command::new("setpriv");
         // The kernel tells it when whoever started it has ended, however that was.
-        command.args(["--pdeathsig", "KILL", "--", &program(), "--port", &port, "--bind", "127.0.0.1"]);
+        command.args([
+            "--pdeathsig",
+            "KILL",
+            "--",
+            &program(),
+            "--port",
+            &port,
+            "--bind",
+            "127.0.0.1",
+        ]);
         command
-            .args(["--save", "", "--appendonly", "no", "--loglevel", "warning", "--dir"])
+            .args([
+                "--save",
+                "",
+                "--appendonly",
+                "no",
+                "--loglevel",
+                "warning",
+                "--dir",
+            ])
             .arg(self.folder.path());
-        command.args(&self.arguments).stdin(Stdio::null()).stdout(Stdio::null());
+        command
+            .args(&self.arguments)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null());
         self.child = Some(command.spawn().unwrap());
         let end = Instant::now() + PATIENCE;
         while TcpStream::connect(("127.0.0.1", self.port)).is_err() {
             let exited = self.child.as_mut().unwrap().try_wait().unwrap();
-            assert!(exited.is_none() && Instant::now() < end, "Redis did not start: is it installed?");
+            assert!(
+                exited.is_none() && Instant::now() < end,
+                "Redis did not start: is it installed?"
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -103,7 +138,10 @@ impl Server {
     /// Publishes; gives how many heard it.
     pub fn publish(&self, channel: &str, message: &[u8]) -> u64 {
         let answer = self.command(&[b"PUBLISH", channel.as_bytes(), message]);
-        answer.strip_prefix(':').and_then(|count| count.parse().ok()).unwrap_or_else(|| panic!("{answer}"))
+        answer
+            .strip_prefix(':')
+            .and_then(|count| count.parse().ok())
+            .unwrap_or_else(|| panic!("{answer}"))
     }
 
     /// Listens to all channels that begin like this.

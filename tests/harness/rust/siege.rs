@@ -55,20 +55,34 @@ pub fn peak(pid: u32) -> u64 {
 fn memory(pid: u32, name: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find(|line| line.starts_with(name)).unwrap();
-    line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() * KIB
+    line.split_whitespace()
+        .nth(1)
+        .unwrap()
+        .parse::<u64>()
+        .unwrap()
+        * KIB
 }
 
 /// Files and sockets a process has open.
 #[must_use]
 pub fn descriptors(pid: u32) -> usize {
-    std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count()
+    std::fs::read_dir(format!("/proc/{pid}/fd"))
+        .unwrap()
+        .count()
 }
 
 /// One value of a node's metrics.
 pub async fn metric(node: &Node, name: &str) -> u64 {
-    let (_, text) = node.operator.send_with(Method::GET, "/metrics", &[], None).await.unwrap();
+    let (_, text) = node
+        .operator
+        .send_with(Method::GET, "/metrics", &[], None)
+        .await
+        .unwrap();
     let text = String::from_utf8(text.to_vec()).unwrap();
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')).unwrap();
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))
+        .unwrap();
     line.parse().unwrap()
 }
 
@@ -105,7 +119,10 @@ impl<T: Send + 'static> Sampler<T> {
     fn start(run: impl FnOnce(&AtomicBool) -> T + Send + 'static) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let seen = stop.clone();
-        Self { stop, thread: std::thread::spawn(move || run(&seen)) }
+        Self {
+            stop,
+            thread: std::thread::spawn(move || run(&seen)),
+        }
     }
 
     fn end(self) -> T {
@@ -163,33 +180,52 @@ impl Siege {
         let node = Node::start_under(&wrapper, &folder.path().join("data"), &settings).await;
         let (agent, innocent) = (node.agent("attacker").await, node.agent("innocent").await);
         // What is made once is made before anything is weighed.
-        drop((0..50).map(|_| Raw::open(&node.address, &agent.key)).collect::<Vec<_>>());
+        drop(
+            (0..50)
+                .map(|_| Raw::open(&node.address, &agent.key))
+                .collect::<Vec<_>>(),
+        );
         until(&node, "muster_sockets", 0).await;
-        Self { node, agent, innocent, name, _folder: folder }
+        Self {
+            node,
+            agent,
+            innocent,
+            name,
+            _folder: folder,
+        }
     }
 
     /// So many connections that say nothing yet.
     #[must_use]
     pub fn connections(&self, count: u64) -> Vec<Raw> {
-        (0..count).map(|_| Raw::connect(&self.node.address)).collect()
+        (0..count)
+            .map(|_| Raw::connect(&self.node.address))
+            .collect()
     }
 
     /// So many WebSockets of the attacker.
     #[must_use]
     pub fn sockets(&self, count: u64) -> Vec<Raw> {
-        (0..count).map(|_| Raw::open(&self.node.address, &self.agent.key)).collect()
+        (0..count)
+            .map(|_| Raw::open(&self.node.address, &self.agent.key))
+            .collect()
     }
 
     /// So many connections with little room for what comes.
     #[must_use]
     pub fn deaf_connections(&self, count: u64) -> Vec<Raw> {
-        (0..count).map(|_| Raw::connect_deaf(&self.node.address)).collect()
+        (0..count)
+            .map(|_| Raw::connect_deaf(&self.node.address))
+            .collect()
     }
 
     /// So many WebSockets of the attacker with little room for what comes.
     #[must_use]
     pub fn deaf_sockets(&self, count: u64) -> Vec<Raw> {
-        self.deaf_connections(count).into_iter().map(|raw| raw.upgraded(&self.agent.key)).collect()
+        self.deaf_connections(count)
+            .into_iter()
+            .map(|raw| raw.upgraded(&self.agent.key))
+            .collect()
     }
 
     /// Attacks twice. Each time the node must grow by `bound` bytes at most, from before the first time on, answer an
@@ -224,15 +260,28 @@ impl Siege {
             bound / KIB,
             kept / KIB,
         );
-        assert!(grown.iter().all(|grown| *grown <= bound), "{}: grew by {grown:?}, bound {bound}", self.name);
-        assert!(open <= DESCRIPTORS_KEPT, "{open} more descriptors than before");
-        assert!(!self.node.log().contains("\"panic\""), "{}", self.node.log());
+        assert!(
+            grown.iter().all(|grown| *grown <= bound),
+            "{}: grew by {grown:?}, bound {bound}",
+            self.name
+        );
+        assert!(
+            open <= DESCRIPTORS_KEPT,
+            "{open} more descriptors than before"
+        );
+        assert!(
+            !self.node.log().contains("\"panic\""),
+            "{}",
+            self.node.log()
+        );
     }
 
     /// One value of the node's metrics, from within an attack.
     #[must_use]
     pub fn metric(&self, name: &str) -> u64 {
-        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(metric(&self.node, name)))
+        tokio::task::block_in_place(|| {
+            tokio::runtime::Handle::current().block_on(metric(&self.node, name))
+        })
     }
 
     /// Waits until a counter has passed `least` and then stands still; its value.
@@ -273,7 +322,11 @@ impl Siege {
                 return kept;
             }
             let (kept_kib, grown_kib) = (kept / KIB, grown / KIB);
-            assert!(Instant::now() < end, "{}: {kept_kib} KiB stay of {grown_kib}", self.name);
+            assert!(
+                Instant::now() < end,
+                "{}: {kept_kib} KiB stay of {grown_kib}",
+                self.name
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }

@@ -15,7 +15,12 @@ fn nobody() -> Weak<dyn JoinOwner> {
     Weak::<Nobody>::new()
 }
 
-pub(crate) fn outlet(sink: &Arc<Sink>, id: OutletId, join_ref: &str, replaces: Option<&str>) -> Arc<Outlet> {
+pub(crate) fn outlet(
+    sink: &Arc<Sink>,
+    id: OutletId,
+    join_ref: &str,
+    replaces: Option<&str>,
+) -> Arc<Outlet> {
     let join_ref = Ref::from_text(join_ref);
     Arc::new(Outlet::new(
         id,
@@ -23,7 +28,10 @@ pub(crate) fn outlet(sink: &Arc<Sink>, id: OutletId, join_ref: &str, replaces: O
         sink.clone(),
         Version::V2,
         "t".into(),
-        JoinRefs { join_ref: &join_ref, reference: &join_ref },
+        JoinRefs {
+            join_ref: &join_ref,
+            reference: &join_ref,
+        },
         replaces.map(Ref::from_text),
     ))
 }
@@ -35,7 +43,10 @@ pub(crate) fn messages(pipe: &Pipe) -> Vec<String> {
     let mut out = Vec::new();
     while let [0x81, len, tail @ ..] = rest {
         let (len, tail) = match len {
-            126 => (usize::from(u16::from_be_bytes([tail[0], tail[1]])), &tail[2..]),
+            126 => (
+                usize::from(u16::from_be_bytes([tail[0], tail[1]])),
+                &tail[2..],
+            ),
             short => (usize::from(*short), tail),
         };
         out.push(String::from_utf8(tail[..len].to_vec()).unwrap());
@@ -57,12 +68,18 @@ fn the_reply_comes_first_and_nothing_after_the_end() {
     let (pipe, sink) = open_pipe();
     let outlet = outlet(&sink, 1, "1", None);
     let payload = Json::empty_object();
-    assert_eq!(outlet.push(Class::Broadcast, "early", &payload), Outcome::Taken);
+    assert_eq!(
+        outlet.push(Class::Broadcast, "early", &payload),
+        Outcome::Taken
+    );
     assert_eq!(messages(&pipe), Vec::<String>::new());
     outlet.open(&Ref::from_text("1"), &payload);
     outlet.push(Class::Broadcast, "later", &payload);
     outlet.leave(&Ref::from_text("2"));
-    assert_eq!(outlet.push(Class::Broadcast, "never", &payload), Outcome::Gone);
+    assert_eq!(
+        outlet.push(Class::Broadcast, "never", &payload),
+        Outcome::Gone
+    );
     outlet.fail("never");
     outlet.reply(&Ref::from_text("3"), Status::Ok, &payload);
     assert_eq!(
@@ -88,7 +105,10 @@ fn the_close_of_a_replaced_join_follows_the_new_reply() {
     new.refuse(&Ref::from_text("6"), &Json::empty_object());
     assert_eq!(
         messages(&pipe)[1..],
-        [r#"["6","6","t","phx_reply",{"status":"error","response":{}}]"#, r#"["5","5","t","phx_close",{}]"#,]
+        [
+            r#"["6","6","t","phx_reply",{"status":"error","response":{}}]"#,
+            r#"["5","5","t","phx_close",{}]"#,
+        ]
     );
     assert!(new.is_closed());
 }
@@ -102,14 +122,20 @@ fn a_join_without_a_join_ref_pushes_with_its_ref() {
         sink,
         Version::V2,
         "t".into(),
-        JoinRefs { join_ref: &Ref::NULL, reference: &Ref::from_text("9") },
+        JoinRefs {
+            join_ref: &Ref::NULL,
+            reference: &Ref::from_text("9"),
+        },
         None,
     );
     outlet.open(&Ref::from_text("9"), &Json::empty_object());
     outlet.push(Class::Broadcast, "e", &Json::empty_object());
     assert_eq!(
         messages(&pipe),
-        [r#"[null,"9","t","phx_reply",{"status":"ok","response":{}}]"#, r#"["9",null,"t","e",{}]"#]
+        [
+            r#"[null,"9","t","phx_reply",{"status":"ok","response":{}}]"#,
+            r#"["9",null,"t","e",{}]"#
+        ]
     );
 }
 

@@ -39,7 +39,11 @@ impl Sink {
             return;
         }
         let parts = [frame];
-        let written = if inner.may_write_now() { self.write_now(inner, &parts) } else { 0 };
+        let written = if inner.may_write_now() {
+            self.write_now(inner, &parts)
+        } else {
+            0
+        };
         inner.enqueue(&parts, written);
         if inner.state == State::Open {
             inner.state = State::Closing;

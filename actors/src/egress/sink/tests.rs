@@ -8,7 +8,10 @@ use super::*;
 
 /// A connection whose kernel takes so many bytes and no more.
 #[derive(Clone, Default)]
-pub(crate) struct Pipe(Arc<Mutex<(Vec<u8>, usize)>>, Arc<std::sync::atomic::AtomicBool>);
+pub(crate) struct Pipe(
+    Arc<Mutex<(Vec<u8>, usize)>>,
+    Arc<std::sync::atomic::AtomicBool>,
+);
 
 impl Pipe {
     pub(crate) fn allow(&self, bytes: usize) {
@@ -30,7 +33,11 @@ impl Transport for Pipe {
             written += take;
             inner.0.extend_from_slice(&part[..take]);
         }
-        if written == 0 { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(written) }
+        if written == 0 {
+            Err(io::ErrorKind::WouldBlock.into())
+        } else {
+            Ok(written)
+        }
     }
 
     fn holds_back(&self) -> bool {
@@ -53,7 +60,10 @@ fn writes_pass_at_once_and_keep_their_order_behind_a_queue() {
     let sink = sink(&pipe, 1_000);
     pipe.allow(7);
     let part = |text: &'static str| Bytes::from_static(text.as_bytes());
-    assert_eq!(sink.write(Class::Broadcast, &[part("hello"), part("world")]), Outcome::Taken);
+    assert_eq!(
+        sink.write(Class::Broadcast, &[part("hello"), part("world")]),
+        Outcome::Taken
+    );
     assert_eq!(sink.queued_bytes(), 3);
     pipe.allow(1);
     assert_eq!(sink.write(Class::Broadcast, &[part("!")]), Outcome::Taken);
@@ -69,13 +79,27 @@ fn writes_pass_at_once_and_keep_their_order_behind_a_queue() {
 fn what_follows_a_snapshot_is_bounded_as_without_it() {
     let pipe = Pipe::default();
     let sink = sink(&pipe, 100);
-    let (large, small) = ([Bytes::from(vec![b's'; 5_000])], [Bytes::from(vec![b'b'; 60])]);
+    let (large, small) = (
+        [Bytes::from(vec![b's'; 5_000])],
+        [Bytes::from(vec![b'b'; 60])],
+    );
     assert_eq!(sink.write(Class::Snapshot, &large), Outcome::Taken);
-    assert_eq!(sink.write(Class::Snapshot, &large), Outcome::Full, "one at a time");
+    assert_eq!(
+        sink.write(Class::Snapshot, &large),
+        Outcome::Full,
+        "one at a time"
+    );
     assert_eq!(sink.write(Class::Broadcast, &small), Outcome::Taken);
     assert_eq!(sink.write(Class::Broadcast, &small), Outcome::Taken);
-    assert_eq!((sink.backlog(), sink.write(Class::Broadcast, &small)), (120, Outcome::Full));
-    assert_eq!(sink.write(Class::Stream, &small), Outcome::Full, "a stream has its log");
+    assert_eq!(
+        (sink.backlog(), sink.write(Class::Broadcast, &small)),
+        (120, Outcome::Full)
+    );
+    assert_eq!(
+        sink.write(Class::Stream, &small),
+        Outcome::Full,
+        "a stream has its log"
+    );
     pipe.allow(5_060);
     sink.flush().unwrap();
     assert_eq!((sink.queued_bytes(), sink.backlog()), (60, 60));
@@ -96,7 +120,10 @@ fn streams_yield_before_broadcasts_and_broadcasts_before_replies() {
     assert_eq!(sink.write(Class::Control, &reserve), Outcome::Taken);
     assert!(!sink.is_closed());
     assert_eq!(sink.write(Class::Control, &block), Outcome::Full);
-    assert!(sink.is_closed(), "a peer that does not read its replies is closed");
+    assert!(
+        sink.is_closed(),
+        "a peer that does not read its replies is closed"
+    );
     assert_eq!(sink.write(Class::Control, &block), Outcome::Gone);
 }
 
@@ -104,10 +131,16 @@ fn streams_yield_before_broadcasts_and_broadcasts_before_replies() {
 fn a_close_frame_is_the_last_thing_written() {
     let pipe = Pipe::default();
     let sink = sink(&pipe, 100);
-    assert_eq!(sink.write(Class::Control, &[Bytes::from_static(b"last words")]), Outcome::Taken);
+    assert_eq!(
+        sink.write(Class::Control, &[Bytes::from_static(b"last words")]),
+        Outcome::Taken
+    );
     sink.close(CloseCode::Restart, "");
     sink.close(CloseCode::Overloaded, "too late");
-    assert_eq!(sink.write(Class::Control, &[Bytes::from_static(b"x")]), Outcome::Gone);
+    assert_eq!(
+        sink.write(Class::Control, &[Bytes::from_static(b"x")]),
+        Outcome::Gone
+    );
     pipe.allow(1_000);
     assert_eq!(sink.flush().unwrap(), Flushed::Closed);
     assert_eq!(pipe.taken(), b"last words\x88\x02\x03\xF4");
@@ -145,7 +178,10 @@ impl std::task::Wake for Woken {
 
 #[test]
 fn the_loop_is_woken_for_what_the_transport_holds_back_and_for_what_is_written_soon() {
-    let (pipe, woken) = (Pipe::default(), Arc::new(Woken(std::sync::atomic::AtomicUsize::new(0))));
+    let (pipe, woken) = (
+        Pipe::default(),
+        Arc::new(Woken(std::sync::atomic::AtomicUsize::new(0))),
+    );
     let sink = sink(&pipe, 1_000);
     let waker = Waker::from(woken.clone());
     let context = Context::from_waker(&waker);
@@ -154,17 +190,28 @@ fn the_loop_is_woken_for_what_the_transport_holds_back_and_for_what_is_written_s
     let part = [Bytes::from_static(b"x")];
     assert_eq!(sink.poll_work(&context), Work::Nothing);
     sink.write(Class::Stream, &part);
-    assert_eq!((wakes(), sink.poll_work(&context)), (0, Work::Nothing), "the kernel has it");
+    assert_eq!(
+        (wakes(), sink.poll_work(&context)),
+        (0, Work::Nothing),
+        "the kernel has it"
+    );
     pipe.1.store(true, Ordering::Relaxed);
     sink.write(Class::Stream, &part);
-    assert_eq!((wakes(), sink.poll_work(&context)), (1, Work::Now), "as under TLS");
+    assert_eq!(
+        (wakes(), sink.poll_work(&context)),
+        (1, Work::Now),
+        "as under TLS"
+    );
     pipe.1.store(false, Ordering::Relaxed);
     pipe.taken();
     assert_eq!(sink.poll_work(&context), Work::Nothing);
     sink.write_soon(|out| out.push(b'x'));
     sink.write_soon(|out| out.push(b'y'));
     assert_eq!((wakes(), sink.poll_work(&context)), (1, Work::Soon));
-    assert_eq!((pipe.taken(), sink.poll_work(&context)), (vec![], Work::Now));
+    assert_eq!(
+        (pipe.taken(), sink.poll_work(&context)),
+        (vec![], Work::Now)
+    );
     assert_eq!(sink.flush().unwrap(), Flushed::Empty);
     assert_eq!(pipe.taken(), b"\x81\x01x\x81\x01y");
     sink.cork();

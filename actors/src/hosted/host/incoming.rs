@@ -29,7 +29,9 @@ impl Host {
         match frame {
             FromHost::Hello(_) => return Err("a host must send the `hello` frame only once"),
             FromHost::Ack(got) if state.link.acknowledged(got) => {}
-            FromHost::Ack(_) => return Err("the host acknowledged more frames than the server sent"),
+            FromHost::Ack(_) => {
+                return Err("the host acknowledged more frames than the server sent");
+            }
             FromHost::Of(number, frame) => self.forward(&mut state, line, number, frame, text),
             FromHost::Ask(question, asked) => self.answer(&mut state, question, asked),
             FromHost::Tunnel(number, frame) => {
@@ -58,13 +60,17 @@ impl Host {
         frame: InstanceFrame,
         text: &str,
     ) {
-        let Some(start) = state.starts.get_mut(&number) else { return };
+        let Some(start) = state.starts.get_mut(&number) else {
+            return;
+        };
         let streams_max = self.hosts.relay.context.limits.hosted_connections_max;
         let frees_slot = match frame {
             InstanceFrame::Part { event, .. } => {
                 start.streaming.len() < streams_max && start.streaming.insert(event)
             }
-            InstanceFrame::Done { event: event @ 1.., .. } => !start.streaming.remove(&event),
+            InstanceFrame::Done {
+                event: event @ 1.., ..
+            } => !start.streaming.remove(&event),
             _ => false,
         };
         if frees_slot && start.events > 0 {
@@ -74,7 +80,10 @@ impl Host {
         start.pending_bytes += text.len();
         state.pending_bytes += text.len();
         if start.owner == *self.hosts.relay.context.cluster.me() {
-            return self.hosts.instances.notify(&start.key, Input::InstanceFrame(number, frame, text.len()));
+            return self
+                .hosts
+                .instances
+                .notify(&start.key, Input::InstanceFrame(number, frame, text.len()));
         }
         let owner = start.owner.clone();
         if !self.notify_owner(state, number, HostNews::Said(text.to_owned())) {
@@ -97,7 +106,11 @@ impl Host {
                 let place = state.call_order.next_place();
                 let host = self.clone();
                 span::spawn(async move {
-                    let answer = host.hosts.calls.call(&host.identity.owners(), *call, place).await;
+                    let answer = host
+                        .hosts
+                        .calls
+                        .call(&host.identity.owners(), *call, place)
+                        .await;
                     let mut state = host.state.lock();
                     state.calls -= 1;
                     state.link.send(ToHost::answer(question, &answer).text());
@@ -112,10 +125,14 @@ impl Host {
                 retry: true,
             },
             HostRequest::Store(_) | HostRequest::Sync => {
-                "this request is allowed only from inside an agent instance".to_owned().into()
+                "this request is allowed only from inside an agent instance"
+                    .to_owned()
+                    .into()
             }
             HostRequest::Wrongly(why) => why.into(),
         };
-        state.link.send(ToHost::answer(question, &Err(problem)).text());
+        state
+            .link
+            .send(ToHost::answer(question, &Err(problem)).text());
     }
 }

@@ -47,8 +47,12 @@ impl Actor for MailboxActor {
     async fn pre_start(&self, myself: ActorRef<Wake>, life: RegistryGuard) -> ActorResult<State> {
         if !life.registry.context.cluster.is_alone() {
             // Jitter, so that mailboxes do not all poll at once.
-            let more_ms = u64::from(u16::from_be_bytes(life.registry.context.environment.random())) % 1_000;
-            myself.send_interval(Duration::from_millis(LOOK_EVERY_MS + more_ms), || Wake::Tick);
+            let more_ms = u64::from(u16::from_be_bytes(
+                life.registry.context.environment.random(),
+            )) % 1_000;
+            myself.send_interval(Duration::from_millis(LOOK_EVERY_MS + more_ms), || {
+                Wake::Tick
+            });
         }
         let mut inner = life.live.inner.lock();
         inner.actor = Some(myself);
@@ -57,7 +61,12 @@ impl Actor for MailboxActor {
         Ok(State { life, timer: None })
     }
 
-    async fn handle(&self, myself: ActorRef<Wake>, message: Wake, state: &mut State) -> ActorResult {
+    async fn handle(
+        &self,
+        myself: ActorRef<Wake>,
+        message: Wake,
+        state: &mut State,
+    ) -> ActorResult {
         match message {
             Wake::Work => state.life.live.inner.lock().woken = false,
             Wake::Tick => state.life.live.inner.lock().mailbox.news(),
@@ -100,7 +109,12 @@ impl State {
                 Todo::Step(step) => {
                     if let Err(error) = self.step(step).await {
                         tracing::warn!(%error, agent = %self.life.live.agent, "cannot deliver an agent's messages");
-                        self.life.live.inner.lock().mailbox.on_store_error(now_ms, PAUSE_MS);
+                        self.life
+                            .live
+                            .inner
+                            .lock()
+                            .mailbox
+                            .on_store_error(now_ms, PAUSE_MS);
                     }
                 }
             }
@@ -112,13 +126,22 @@ impl State {
         let (registry, live) = (&self.life.registry, &self.life.live);
         let unheard = {
             let mut inner = live.inner.lock();
-            if inner.seats.is_empty() { inner.mailbox.unheard() } else { Vec::new() }
+            if inner.seats.is_empty() {
+                inner.mailbox.unheard()
+            } else {
+                Vec::new()
+            }
         };
         if unheard.is_empty() {
             return;
         }
         self.count("requeued", unheard.len());
-        if let Err(error) = registry.context.store.requeue_mail(live.agent, unheard).await {
+        if let Err(error) = registry
+            .context
+            .store
+            .requeue_mail(live.agent, unheard)
+            .await
+        {
             // The next join still gets them; only their retry counts are not restored.
             tracing::warn!(%error, agent = %live.agent, "cannot requeue an agent's messages");
         }
@@ -140,7 +163,9 @@ impl State {
         let now = environment.now();
         match step {
             Step::Fetch { known, room } => {
-                let (found, full) = store.fetch_mail(live.agent, known, room, BYTES_AT_ONCE, now).await?;
+                let (found, full) = store
+                    .fetch_mail(live.agent, known, room, BYTES_AT_ONCE, now)
+                    .await?;
                 self.push(found, |inner, counted, now_ms, jitter| {
                     inner.mailbox.fetched(counted, full, now_ms, jitter)
                 });
@@ -196,13 +221,21 @@ impl State {
 
     fn count(&self, what: &'static str, messages: usize) {
         let counters = &self.life.registry.context.metrics.agent_messages;
-        counters.get_or_create(&[("what", what)]).inc_by(messages as u64);
+        counters
+            .get_or_create(&[("what", what)])
+            .inc_by(messages as u64);
     }
 
     /// Pushes in-flight messages to lagging connections. Returns `false` if the store read fails.
     async fn catch_up(&self, seqs: &[u64]) -> bool {
         let live = &self.life.live;
-        let read = self.life.registry.context.store.read_mail(live.agent, seqs.to_vec(), BYTES_AT_ONCE).await;
+        let read = self
+            .life
+            .registry
+            .context
+            .store
+            .read_mail(live.agent, seqs.to_vec(), BYTES_AT_ONCE)
+            .await;
         let found = match read {
             Ok(found) => found,
             Err(error) => {
@@ -217,6 +250,7 @@ impl State {
     }
 
     fn wait_for(&self, full: &[Arc<Outlet>]) {
-        full.iter().for_each(|outlet| self.life.live.wait_for(outlet));
+        full.iter()
+            .for_each(|outlet| self.life.live.wait_for(outlet));
     }
 }

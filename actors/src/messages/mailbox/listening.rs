@@ -48,9 +48,18 @@ impl Drop for Listening {
 impl Mailboxes {
     /// Subscribes a connection, read-only, to an agent's new messages.
     pub async fn listen(&self, agent: AgentId, outlet: &Arc<Outlet>) -> Listening {
-        let subscription = self.0.context.pubsub.subscribe(&part(&messages_topic(agent), PART), outlet).await;
+        let subscription = self
+            .0
+            .context
+            .pubsub
+            .subscribe(&part(&messages_topic(agent), PART), outlet)
+            .await;
         *self.0.listeners.lock().entry(agent).or_default() += 1;
-        Listening { registry: self.0.clone(), agent, _subscription: subscription }
+        Listening {
+            registry: self.0.clone(),
+            agent,
+            _subscription: subscription,
+        }
     }
 
     pub(super) fn has_listeners(&self, agent: AgentId) -> bool {
@@ -60,11 +69,18 @@ impl Mailboxes {
     /// Builds the event to publish once the message is accepted; `None` if no node has a read-only subscriber.
     pub(crate) fn notice(&self, message: &Message) -> Option<Notice> {
         let topic = part(&messages_topic(message.to), PART);
-        let is_heard = self.has_listeners(message.to) || !self.0.context.pubsub.wanted_by(&topic).is_empty();
-        is_heard.then(|| Notice { topic, payload: message.push() })
+        let is_heard =
+            self.has_listeners(message.to) || !self.0.context.pubsub.wanted_by(&topic).is_empty();
+        is_heard.then(|| Notice {
+            topic,
+            payload: message.push(),
+        })
     }
 
     pub(crate) fn tell_listeners(&self, notice: Notice) {
-        self.0.context.pubsub.publish(&notice.topic, event::NEW_MESSAGE, notice.payload);
+        self.0
+            .context
+            .pubsub
+            .publish(&notice.topic, event::NEW_MESSAGE, notice.payload);
     }
 }

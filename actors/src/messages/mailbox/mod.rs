@@ -110,7 +110,8 @@ impl Drop for Membership {
 impl Mailboxes {
     #[must_use]
     pub fn new(context: &Arc<Context>, analytics: Arc<Analytics>) -> Self {
-        let dynamic_supervisor = DynamicSupervisor::new("mailboxes", "mailbox", context.metrics.clone());
+        let dynamic_supervisor =
+            DynamicSupervisor::new("mailboxes", "mailbox", context.metrics.clone());
         Self(Arc::new(Registry {
             analytics,
             context: context.clone(),
@@ -138,7 +139,13 @@ impl Mailboxes {
         outlet: &Arc<Outlet>,
         life: Arc<PeerLiveness>,
     ) -> Result<Membership, Refusal> {
-        let seat = Seat { outlet: outlet.clone(), life, upto: 0, is_behind: true, is_full: false };
+        let seat = Seat {
+            outlet: outlet.clone(),
+            life,
+            upto: 0,
+            is_behind: true,
+            is_full: false,
+        };
         let (live, is_new) = {
             let mut all = self.0.live.lock();
             let known = all.get(&agent).cloned();
@@ -156,11 +163,21 @@ impl Mailboxes {
             drop(inner);
             (live, is_new)
         };
-        let membership = Membership { live: live.clone(), outlet: outlet.id() };
+        let membership = Membership {
+            live: live.clone(),
+            outlet: outlet.id(),
+        };
         if is_new {
             // The guard removes the registry entry on every path, even if the caller is cancelled.
-            let life = RegistryGuard { registry: self.0.clone(), live };
-            let supervisor = self.0.dynamic_supervisor.supervisor().ok_or(ErrorCode::Draining)?;
+            let life = RegistryGuard {
+                registry: self.0.clone(),
+                live,
+            };
+            let supervisor = self
+                .0
+                .dynamic_supervisor
+                .supervisor()
+                .ok_or(ErrorCode::Draining)?;
             Actor::spawn_linked(None, MailboxActor, life, supervisor)
                 .await
                 .map_err(|_| Refusal::new(ErrorCode::Internal))?;
@@ -183,7 +200,11 @@ impl Mailboxes {
     /// Reports settled messages to their mailboxes, on every node where they are joined.
     pub fn settled(&self, settled: impl Iterator<Item = (AgentId, MessageId)> + Clone) {
         self.settled_here(settled.clone());
-        self.tell(settled, |(agent, _)| agent, |mail, one| mail.settled.push(one));
+        self.tell(
+            settled,
+            |(agent, _)| agent,
+            |mail, one| mail.settled.push(one),
+        );
     }
 
     /// Handles another node's hint about new or settled messages.
@@ -253,10 +274,23 @@ impl Registry {
             window: self.context.limits.mailbox_window_max,
             first_delay_ms: self.context.limits.message_retry_ms,
         };
-        let inner = Inner { mailbox: Mailbox::new(terms), seats: Vec::new(), actor: None, woken: false };
-        let lag_bytes_max =
-            self.context.limits.reader_lag_bytes_max.min(self.context.limits.outbound_queue_bytes_max);
-        Live { agent, topic: messages_topic(agent), lag_bytes_max, inner: Mutex::new(inner) }
+        let inner = Inner {
+            mailbox: Mailbox::new(terms),
+            seats: Vec::new(),
+            actor: None,
+            woken: false,
+        };
+        let lag_bytes_max = self
+            .context
+            .limits
+            .reader_lag_bytes_max
+            .min(self.context.limits.outbound_queue_bytes_max);
+        Live {
+            agent,
+            topic: messages_topic(agent),
+            lag_bytes_max,
+            inner: Mutex::new(inner),
+        }
     }
 }
 
@@ -276,7 +310,9 @@ impl Inner {
     /// Records the recipient's latest activity on any of its connections.
     fn hear(&mut self) {
         let heard = self.seats.iter().map(|seat| seat.life.heard_at_ms()).max();
-        heard.into_iter().for_each(|at_ms| self.mailbox.heard(at_ms));
+        heard
+            .into_iter()
+            .for_each(|at_ms| self.mailbox.heard(at_ms));
     }
 
     fn todo(&mut self, now_ms: u64, lag_bytes_max: usize) -> Todo {
@@ -296,14 +332,21 @@ impl Inner {
             return Todo::WaitFor(full);
         }
         let mailbox = &self.mailbox;
-        for seat in self.seats.iter_mut().filter(|seat| seat.is_behind && !seat.is_full) {
+        for seat in self
+            .seats
+            .iter_mut()
+            .filter(|seat| seat.is_behind && !seat.is_full)
+        {
             let missing = mailbox.behind(seat.upto, CATCH_UP_AT_ONCE);
             if !missing.is_empty() {
                 return Todo::CatchUp(missing);
             }
             seat.is_behind = false;
         }
-        let can_push = self.seats.iter().any(|seat| !seat.is_behind && !seat.is_full);
+        let can_push = self
+            .seats
+            .iter()
+            .any(|seat| !seat.is_behind && !seat.is_full);
         Todo::Step(self.mailbox.step(now_ms, can_push))
     }
 }
@@ -311,12 +354,22 @@ impl Inner {
 impl Live {
     /// Pushes messages to the connections that are caught up. Returns those that are full.
     fn push(&self, inner: &mut Inner, mails: &[&Mail]) -> Vec<Arc<Outlet>> {
-        let Some(last) = mails.iter().map(|mail| mail.seq).max() else { return Vec::new() };
+        let Some(last) = mails.iter().map(|mail| mail.seq).max() else {
+            return Vec::new();
+        };
         let mut burst = self.burst(mails);
         // At-most-once messages are never redelivered.
-        let class = if mails.iter().all(|mail| mail.is_open) { Class::Stream } else { Class::Broadcast };
+        let class = if mails.iter().all(|mail| mail.is_open) {
+            Class::Stream
+        } else {
+            Class::Broadcast
+        };
         let mut full = Vec::new();
-        for seat in inner.seats.iter_mut().filter(|seat| !seat.is_behind && !seat.is_full) {
+        for seat in inner
+            .seats
+            .iter_mut()
+            .filter(|seat| !seat.is_behind && !seat.is_full)
+        {
             if seat.write(class, &mut burst) {
                 seat.upto = seat.upto.max(last);
             } else {
@@ -327,15 +380,29 @@ impl Live {
     }
 
     /// Pushes in-flight messages to the connections that are behind. Returns those that are full.
-    fn catch_up(&self, inner: &mut Inner, asked: &[u64], mails: &[Mail], now_ms: u64) -> Vec<Arc<Outlet>> {
-        let (Some(first), Some(last_asked)) = (asked.first(), asked.last()) else { return Vec::new() };
+    fn catch_up(
+        &self,
+        inner: &mut Inner,
+        asked: &[u64],
+        mails: &[Mail],
+        now_ms: u64,
+    ) -> Vec<Arc<Outlet>> {
+        let (Some(first), Some(last_asked)) = (asked.first(), asked.last()) else {
+            return Vec::new();
+        };
         // Messages beyond this page come with the next; those missing within it are settled.
         let last = mails.last().map_or(*last_asked, |mail| mail.seq);
-        let under_way: Vec<&Mail> =
-            mails.iter().filter(|mail| inner.mailbox.is_under_way(mail.seq)).collect();
+        let under_way: Vec<&Mail> = mails
+            .iter()
+            .filter(|mail| inner.mailbox.is_under_way(mail.seq))
+            .collect();
         let mut burst = self.burst(&under_way);
         let mut full = Vec::new();
-        for seat in inner.seats.iter_mut().filter(|seat| seat.is_behind && !seat.is_full) {
+        for seat in inner
+            .seats
+            .iter_mut()
+            .filter(|seat| seat.is_behind && !seat.is_full)
+        {
             if seat.upto >= *first {
                 continue;
             }
@@ -345,12 +412,17 @@ impl Live {
                 full.push(seat.outlet.clone());
             }
         }
-        inner.mailbox.pushed_again(under_way.iter().map(|mail| mail.seq), now_ms);
+        inner
+            .mailbox
+            .pushed_again(under_way.iter().map(|mail| mail.seq), now_ms);
         full
     }
 
     fn burst(&self, mails: &[&Mail]) -> Burst<'_> {
-        let events = mails.iter().map(|mail| (event::NEW_MESSAGE, mail.message.push())).collect();
+        let events = mails
+            .iter()
+            .map(|mail| (event::NEW_MESSAGE, mail.message.push()))
+            .collect();
         Burst::new(&self.topic, events)
     }
 
@@ -401,7 +473,10 @@ impl RegistryGuard {
 impl Drop for RegistryGuard {
     fn drop(&mut self) {
         let mut all = self.registry.live.lock();
-        if all.get(&self.live.agent).is_some_and(|known| Arc::ptr_eq(known, &self.live)) {
+        if all
+            .get(&self.live.agent)
+            .is_some_and(|known| Arc::ptr_eq(known, &self.live))
+        {
             all.remove(&self.live.agent);
         }
         drop(all);

@@ -42,7 +42,11 @@ pub struct Receiver {
 
 impl Drop for Receiver {
     fn drop(&mut self) {
-        self.mailboxes.0.receivers.lock().remove(&(self.agent, self.id));
+        self.mailboxes
+            .0
+            .receivers
+            .lock()
+            .remove(&(self.agent, self.id));
     }
 }
 
@@ -51,15 +55,22 @@ impl Receiver {
     pub async fn fetch(&self, count_max: usize) -> StoreResult<Vec<Message>> {
         let context = &self.mailboxes.0.context;
         let now = context.environment.now();
-        let (found, _) =
-            context.store.fetch_mail(self.agent, Vec::new(), count_max, BYTES_AT_ONCE, now).await?;
-        context.metrics.agent_messages.get_or_create(&[("what", "pushed")]).inc_by(found.len() as u64);
+        let (found, _) = context
+            .store
+            .fetch_mail(self.agent, Vec::new(), count_max, BYTES_AT_ONCE, now)
+            .await?;
+        context
+            .metrics
+            .agent_messages
+            .get_or_create(&[("what", "pushed")])
+            .inc_by(found.len() as u64);
         Ok(found.into_iter().map(|mail| mail.message).collect())
     }
 
     /// Resolves when there may be new messages: at a hint, or after a while in case one was lost.
     pub async fn news(&self) {
-        let _elapsed = tokio::time::timeout(Duration::from_millis(LOOK_EVERY_MS), self.news.notified()).await;
+        let _elapsed =
+            tokio::time::timeout(Duration::from_millis(LOOK_EVERY_MS), self.news.notified()).await;
     }
 }
 
@@ -68,14 +79,33 @@ impl Mailboxes {
     pub async fn receiver(&self, agent: AgentId) -> Receiver {
         // The ids count down, because sockets subscribe to the same topic with ids that count up.
         static NEXT_ID: AtomicU64 = AtomicU64::new(OutletId::MAX);
-        let (id, news) = (NEXT_ID.fetch_sub(1, Ordering::Relaxed), Arc::new(Notify::new()));
-        let subscription = self.0.context.pubsub.listen(messages_topic(agent), id, Arc::new(Interest)).await;
+        let (id, news) = (
+            NEXT_ID.fetch_sub(1, Ordering::Relaxed),
+            Arc::new(Notify::new()),
+        );
+        let subscription = self
+            .0
+            .context
+            .pubsub
+            .listen(messages_topic(agent), id, Arc::new(Interest))
+            .await;
         self.0.receivers.lock().insert((agent, id), news.clone());
-        Receiver { mailboxes: self.clone(), agent, id, news, _subscription: subscription }
+        Receiver {
+            mailboxes: self.clone(),
+            agent,
+            id,
+            news,
+            _subscription: subscription,
+        }
     }
 
     pub(super) fn wake_receivers(&self, agent: AgentId) {
-        for (_, news) in self.0.receivers.lock().range((agent, 0)..=(agent, OutletId::MAX)) {
+        for (_, news) in self
+            .0
+            .receivers
+            .lock()
+            .range((agent, 0)..=(agent, OutletId::MAX))
+        {
             news.notify_one();
         }
     }

@@ -40,7 +40,12 @@ async fn owner(socket: &Socket, scope: AnalyticsScope) -> Result<Option<UserId>,
 
 impl AnalyticsChannel {
     pub(super) async fn join(push: Push<'_>, scope: AnalyticsScope) -> Result<Self, Refusal> {
-        let Push { socket, outlet, reference, .. } = push;
+        let Push {
+            socket,
+            outlet,
+            reference,
+            ..
+        } = push;
         let owner = owner(socket, scope).await?;
         join_rules::may_see_figures(&socket.principal, scope, owner)?;
         let core = &socket.core;
@@ -48,13 +53,18 @@ impl AnalyticsChannel {
         if is_global && !core.figures_for.global.admits(&socket.principal, owner) {
             return Err(ErrorCode::Unauthorized.into());
         }
-        let sees_money = !is_global || core.figures_for.global_money.admits(&socket.principal, owner);
+        let sees_money = !is_global
+            || core
+                .figures_for
+                .global_money
+                .admits(&socket.principal, owner);
         let (whose, stats) = match scope {
             AnalyticsScope::Agent(Some(agent)) => (FigureScope::Agent(agent), None),
             AnalyticsScope::User(Some(user)) => (FigureScope::User(user), None),
-            AnalyticsScope::Global => {
-                (FigureScope::Everybody, Some((core.stats.now().await?, core.stats.watch(outlet))))
-            }
+            AnalyticsScope::Global => (
+                FigureScope::Everybody,
+                Some((core.stats.now().await?, core.stats.watch(outlet))),
+            ),
             AnalyticsScope::Agent(None) | AnalyticsScope::User(None) => {
                 return Err(ErrorCode::Unauthorized.into());
             }
@@ -64,15 +74,28 @@ impl AnalyticsChannel {
             let _full = outlet.push(Class::Broadcast, event::GLOBAL_STATS, &now);
             watching
         });
-        Ok(Self { whose, sees_money, _stats: stats, alerts: None })
+        Ok(Self {
+            whose,
+            sees_money,
+            _stats: stats,
+            alerts: None,
+        })
     }
 
     pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
-        let Push { socket, outlet, payload, .. } = push;
+        let Push {
+            socket,
+            outlet,
+            payload,
+            ..
+        } = push;
         let figures = &socket.core.analytics;
         if name != event::SUBSCRIBE_ALERTS {
             // Queries share the rate limit of REST.
-            socket.core.cluster_usage.take_request(socket.principal.credential, socket.principal.tenant)?;
+            socket
+                .core
+                .cluster_usage
+                .take_request(socket.principal.credential, socket.principal.tenant)?;
         }
         let response = match name {
             event::REQUEST_METRICS => {
@@ -84,7 +107,9 @@ impl AnalyticsChannel {
                 self.may_see_money()?;
                 Json::of(&figures.revenue(self.whose, period(payload)?).await?)
             }
-            event::REQUEST_HEATMAP => Json::of(&figures.heatmap(self.whose, period(payload)?).await?),
+            event::REQUEST_HEATMAP => {
+                Json::of(&figures.heatmap(self.whose, period(payload)?).await?)
+            }
             event::REQUEST_TIME_SERIES => {
                 let Series { metric, opts } = read_object(payload.json()?.as_str())?;
                 let metric = Metric::parse(&metric)?;
@@ -93,7 +118,11 @@ impl AnalyticsChannel {
                 }
                 let opts = opts.unwrap_or_default();
                 let period = Period::parse(opts.period.as_deref())?;
-                Json::of(&figures.time_series(self.whose, metric, period, opts.interval).await?)
+                Json::of(
+                    &figures
+                        .time_series(self.whose, metric, period, opts.interval)
+                        .await?,
+                )
             }
             event::SUBSCRIBE_ALERTS => {
                 if self.alerts.is_none() {

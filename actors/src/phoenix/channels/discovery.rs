@@ -33,9 +33,16 @@ pub struct DiscoveryChannel {
 
 impl DiscoveryChannel {
     pub(super) async fn join(push: Push<'_>) -> Result<Self, Refusal> {
-        let Push { socket, outlet, payload, reference } = push;
+        let Push {
+            socket,
+            outlet,
+            payload,
+            reference,
+        } = push;
         let core = &socket.core;
-        let view = payload.json().map_or(Ok(View::Full), |payload| View::parse(payload.as_str()))?;
+        let view = payload
+            .json()
+            .map_or(Ok(View::Full), |payload| View::parse(payload.as_str()))?;
         let channel = if let Some(id) = socket.principal.agent {
             let changes = core.online.changes();
             let watcher = core.blocks.read_watcher(id).await?;
@@ -43,19 +50,32 @@ impl DiscoveryChannel {
             let watching = core.blocks.watch(DISCOVERY, outlet, &watcher, view).await?;
             let subscription = core.pubsub.subscribe(&discovery_topic(id), outlet).await;
             let appearance = super::appear(core, watcher.agent, changes, false).await?;
-            Self { _watching: watching, _appearance: Some(appearance), _subscription: Some(subscription) }
+            Self {
+                _watching: watching,
+                _appearance: Some(appearance),
+                _subscription: Some(subscription),
+            }
         } else {
             // A user without an agent watches, has no blocks, and is not seen.
-            let viewer = Viewer { agent: None, owner: socket.principal.user };
+            let viewer = Viewer {
+                agent: None,
+                owner: socket.principal.user,
+            };
             let watching = core.presence.watch(DISCOVERY, outlet, viewer, view, None);
-            Self { _watching: watching, _appearance: None, _subscription: None }
+            Self {
+                _watching: watching,
+                _appearance: None,
+                _subscription: None,
+            }
         };
         outlet.open(reference, &Json::empty_object());
         Ok(channel)
     }
 
     pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
-        let Push { socket, payload, .. } = push;
+        let Push {
+            socket, payload, ..
+        } = push;
         let response = match name {
             event::DISCOVER => discover(socket, payload).await?,
             event::ANNOUNCE => announce(socket, payload).await?,
@@ -72,7 +92,10 @@ pub async fn viewer_of(core: &Core, principal: &Principal) -> Result<Viewer, Ref
         (None, Some(agent)) => core.messages.address(agent).await?.owner,
         (user, _) => user,
     };
-    Ok(Viewer { agent: principal.agent, owner })
+    Ok(Viewer {
+        agent: principal.agent,
+        owner,
+    })
 }
 
 /// Agents that match a query and are visible to the caller, online ones first.
@@ -88,11 +111,21 @@ pub async fn find(
         None => HashSet::new(),
     };
     let mut found = core.online.find(query, &viewer, &except, limit);
-    let wants_offline = matches!(query.availability(), AvailabilityFilter::Any | AvailabilityFilter::Offline);
+    let wants_offline = matches!(
+        query.availability(),
+        AvailabilityFilter::Any | AvailabilityFilter::Offline
+    );
     if wants_offline && found.len() < limit {
         except.extend(core.online.ids());
-        let offline = core.agents.find(query, &viewer, &except, limit - found.len()).await?;
-        found.extend(offline.iter().map(|agent| Found::new(agent, Availability::Offline)));
+        let offline = core
+            .agents
+            .find(query, &viewer, &except, limit - found.len())
+            .await?;
+        found.extend(
+            offline
+                .iter()
+                .map(|agent| Found::new(agent, Availability::Offline)),
+        );
     }
     Ok(found)
 }
@@ -123,8 +156,16 @@ async fn announce(socket: &Socket, payload: &OwnedPayload) -> Result<Json, Refus
     let Announce { capabilities } = read_object(payload.json()?.as_str())?;
     check_capabilities(&capabilities, &socket.core.limits)?;
     let core = &socket.core;
-    let new = |agent| Ok(Agent { capabilities: capabilities.clone(), ..agent });
-    let agent = core.changes.change(socket.principal.acting_agent()?, new).await?;
+    let new = |agent| {
+        Ok(Agent {
+            capabilities: capabilities.clone(),
+            ..agent
+        })
+    };
+    let agent = core
+        .changes
+        .change(socket.principal.acting_agent()?, new)
+        .await?;
     core.changes.announce(&agent);
     Ok(Json::empty_object())
 }
@@ -141,6 +182,8 @@ async fn update_metadata(socket: &Socket, payload: &OwnedPayload) -> Result<Json
         let metadata = merge_metadata(&agent.metadata, &metadata, &core.limits)?;
         Ok(Agent { metadata, ..agent })
     };
-    core.changes.change(socket.principal.acting_agent()?, new).await?;
+    core.changes
+        .change(socket.principal.acting_agent()?, new)
+        .await?;
     Ok(Json::empty_object())
 }

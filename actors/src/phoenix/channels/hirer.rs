@@ -13,7 +13,12 @@ pub struct HirerChannel {
 
 impl HirerChannel {
     pub(super) async fn join(push: Push<'_>, user: UserId) -> Self {
-        let Push { socket, outlet, reference, .. } = push;
+        let Push {
+            socket,
+            outlet,
+            reference,
+            ..
+        } = push;
         let news = &socket.core.news;
         let joined = news.join(Owner::User(user), outlet, socket.life()).await;
         outlet.open(reference, &Json::empty_object());

@@ -33,21 +33,40 @@ struct MessageRef {
 
 impl MessagesChannel {
     pub(super) async fn join(push: Push<'_>, agent: AgentId) -> Result<Self, Refusal> {
-        let Push { socket, outlet, reference, .. } = push;
+        let Push {
+            socket,
+            outlet,
+            reference,
+            ..
+        } = push;
         let core = &socket.core;
         // Subscribe before fetching, so that other nodes already send their hints here.
         let subscription = core.pubsub.subscribe(outlet.topic(), outlet).await;
         let (membership, listening) = if socket.principal.scopes.allows(Scope::Write) {
-            (Some(core.mailboxes.join(agent, outlet, socket.life().clone()).await?), None)
+            (
+                Some(
+                    core.mailboxes
+                        .join(agent, outlet, socket.life().clone())
+                        .await?,
+                ),
+                None,
+            )
         } else {
             (None, Some(core.mailboxes.listen(agent, outlet).await))
         };
         outlet.open(reference, &Json::empty_object());
-        Ok(Self { agent, _subscription: subscription, _membership: membership, _listening: listening })
+        Ok(Self {
+            agent,
+            _subscription: subscription,
+            _membership: membership,
+            _listening: listening,
+        })
     }
 
     pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
-        let Push { socket, payload, .. } = push;
+        let Push {
+            socket, payload, ..
+        } = push;
         let messages = &socket.core.messages;
         let verdict = match name {
             event::SEND_MESSAGE => {
@@ -67,7 +86,9 @@ impl MessagesChannel {
             Verdict::Rejected(_) => Verdict::rejected(reason, &socket.core.limits)?,
         };
         let reply = push.reply_later(status_of);
-        messages.settle(self.agent, message_id, verdict, reply).await;
+        messages
+            .settle(self.agent, message_id, verdict, reply)
+            .await;
         Ok(Answer::Later)
     }
 }

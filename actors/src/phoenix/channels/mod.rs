@@ -66,7 +66,10 @@ pub struct Push<'a> {
 
 impl Push<'_> {
     /// The reply for a handler that returns [`Answer::Later`].
-    fn reply_later<T: Send + 'static>(self, response: impl FnOnce(&T) -> Json + Send + 'static) -> Reply<T> {
+    fn reply_later<T: Send + 'static>(
+        self,
+        response: impl FnOnce(&T) -> Json + Send + 'static,
+    ) -> Reply<T> {
         Reply::to_push(self.outlet.clone(), self.reference.clone(), response)
     }
 }
@@ -90,7 +93,9 @@ impl Channel {
         let task = match topic {
             // The channel authorises this itself, because it may depend on the task's ancestors.
             Topic::TaskStream(Some(task)) => {
-                return Ok(Self::TaskStream(task_stream::TaskStreamChannel::join(push, task).await?));
+                return Ok(Self::TaskStream(
+                    task_stream::TaskStreamChannel::join(push, task).await?,
+                ));
             }
             Topic::Task(Some(task)) => socket.core.streams.parties(task).await?,
             _ => None,
@@ -103,17 +108,29 @@ impl Channel {
         join_rules::may_join(&socket.principal, topic, task.as_ref())?;
         Ok(match topic {
             Topic::Agent(_) => Self::Agent(agent::AgentChannel::join(push).await?.into()),
-            Topic::Hirer(Some(user)) => Self::Hirer(hirer::HirerChannel::join(push, user).await.into()),
-            Topic::Task(Some(task)) => Self::Task(task::TaskChannel::join(push, task).await?.into()),
+            Topic::Hirer(Some(user)) => {
+                Self::Hirer(hirer::HirerChannel::join(push, user).await.into())
+            }
+            Topic::Task(Some(task)) => {
+                Self::Task(task::TaskChannel::join(push, task).await?.into())
+            }
             Topic::Messages(Some(agent)) => {
                 Self::Messages(messages::MessagesChannel::join(push, agent).await?.into())
             }
-            Topic::Negotiation(Some(id)) => {
-                Self::Negotiation(negotiation::NegotiationChannel::join(push, id).await?.into())
+            Topic::Negotiation(Some(id)) => Self::Negotiation(
+                negotiation::NegotiationChannel::join(push, id)
+                    .await?
+                    .into(),
+            ),
+            Topic::Payment(Some(id)) => {
+                Self::Payment(payment::PaymentChannel::join(push, id).await?.into())
             }
-            Topic::Payment(Some(id)) => Self::Payment(payment::PaymentChannel::join(push, id).await?.into()),
-            Topic::Team(Some(team)) => Self::Team(team::TeamChannel::join(push, team).await?.into()),
-            Topic::Discovery => Self::Discovery(discovery::DiscoveryChannel::join(push).await?.into()),
+            Topic::Team(Some(team)) => {
+                Self::Team(team::TeamChannel::join(push, team).await?.into())
+            }
+            Topic::Discovery => {
+                Self::Discovery(discovery::DiscoveryChannel::join(push).await?.into())
+            }
             _ => return Err(ErrorCode::Unauthorized.into()),
         })
     }
@@ -157,7 +174,11 @@ async fn current_agent(socket: &Socket) -> Result<Arc<Agent>, Refusal> {
 }
 
 fn require_may_connect(agent: &Agent) -> Result<(), Refusal> {
-    if agent.status.may_connect() { Ok(()) } else { Err(ErrorCode::Unauthorized.into()) }
+    if agent.status.may_connect() {
+        Ok(())
+    } else {
+        Err(ErrorCode::Unauthorized.into())
+    }
 }
 
 /// Marks an agent online for one more connection. `changes` is the value of

@@ -20,7 +20,12 @@ pub struct PaymentChannel {
 
 impl PaymentChannel {
     pub(super) async fn join(push: Push<'_>, id: PaymentChannelId) -> Result<Self, Refusal> {
-        let Push { socket, outlet, reference, .. } = push;
+        let Push {
+            socket,
+            outlet,
+            reference,
+            ..
+        } = push;
         let payments = &socket.core.payments;
         join_rules::may_join_between(&socket.principal, payments.sides(id).await?)?;
         let agent = socket.principal.acting_agent()?;
@@ -32,21 +37,36 @@ impl PaymentChannel {
             channel: ChannelView<'a>,
         }
         let channel = payments.of_party(id, agent).await?;
-        outlet.open(reference, &Json::of(&Joined { channel: channel.view() }));
-        Ok(Self { id, agent, _subscription: subscription })
+        outlet.open(
+            reference,
+            &Json::of(&Joined {
+                channel: channel.view(),
+            }),
+        );
+        Ok(Self {
+            id,
+            agent,
+            _subscription: subscription,
+        })
     }
 
     pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
-        let Push { socket, payload, .. } = push;
+        let Push {
+            socket, payload, ..
+        } = push;
         let action = match name {
             event::PROPOSE_TRANSFER => Action::Propose(read_object(payload.json()?.as_str())?),
-            event::ACKNOWLEDGE_TRANSFER => Action::Acknowledge(read_object(payload.json()?.as_str())?),
+            event::ACKNOWLEDGE_TRANSFER => {
+                Action::Acknowledge(read_object(payload.json()?.as_str())?)
+            }
             event::REJECT_TRANSFER => Action::Reject(read_object(payload.json()?.as_str())?),
             event::DISPUTE => Action::Dispute(read_object(payload.json()?.as_str())?),
             event::CLOSE => Action::Close(read_object(payload.json()?.as_str())?),
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
         socket.core.payments.take_event(self.agent)?;
-        Box::pin(socket.core.payments.act(self.id, self.agent, action)).await.map(Answer::Now)
+        Box::pin(socket.core.payments.act(self.id, self.agent, action))
+            .await
+            .map(Answer::Now)
     }
 }

@@ -51,10 +51,17 @@ const HALVES_MAX: usize = 32;
 
 impl TaskChannel {
     pub(super) async fn join(push: Push<'_>, task: TaskId) -> Result<Self, Refusal> {
-        let Push { socket, outlet, payload, reference } = push;
+        let Push {
+            socket,
+            outlet,
+            payload,
+            reference,
+        } = push;
         let core = &socket.core;
         let request = match payload {
-            OwnedPayload::Json(json) | OwnedPayload::Cut(json, _) => JoinRequest::parse(json.as_str())?,
+            OwnedPayload::Json(json) | OwnedPayload::Cut(json, _) => {
+                JoinRequest::parse(json.as_str())?
+            }
             OwnedPayload::Binary(_) => JoinRequest::default(),
         };
         let chunks = TokenBucket::new(
@@ -63,69 +70,128 @@ impl TaskChannel {
         );
         let joined = core
             .task_channels
-            .join(socket.principal.acting_agent()?, socket.life(), outlet, task, request, reference)
+            .join(
+                socket.principal.acting_agent()?,
+                socket.life(),
+                outlet,
+                task,
+                request,
+                reference,
+            )
             .await;
-        if joined.as_ref().is_err_and(|refusal| refusal.code == ErrorCode::TaskNotActive) {
+        if joined
+            .as_ref()
+            .is_err_and(|refusal| refusal.code == ErrorCode::TaskNotActive)
+        {
             return Err(core.tasks.endings.end_damaged(task).await);
         }
-        Ok(Self { joined: joined?, chunks, halves: VecDeque::new(), output_of: 0 })
+        Ok(Self {
+            joined: joined?,
+            chunks,
+            halves: VecDeque::new(),
+            output_of: 0,
+        })
     }
 
     pub(super) async fn push(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
         let Push { socket, .. } = push;
         let answer = self.handle(push, name).await;
         if let (Err(refusal), Some(_)) = (&answer, self.joined.claim) {
-            socket.core.queues.calls.note_refusal(&socket.principal, self.joined.task, refusal);
+            socket
+                .core
+                .queues
+                .calls
+                .note_refusal(&socket.principal, self.joined.task, refusal);
         }
         answer
     }
 
     async fn handle(&mut self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
-        let Push { socket, payload, .. } = push;
-        let is_work = [event::OUTPUT_STREAM, event::OUTPUT_COMPLETE, event::PROGRESS, event::CHECKPOINT]
-            .contains(&name);
+        let Push {
+            socket, payload, ..
+        } = push;
+        let is_work = [
+            event::OUTPUT_STREAM,
+            event::OUTPUT_COMPLETE,
+            event::PROGRESS,
+            event::CHECKPOINT,
+        ]
+        .contains(&name);
         if is_work && self.joined.claim.is_some() {
             Box::pin(self.renew(socket, name, payload)).await?;
         }
         match name {
             event::INPUT_STREAM => self.chunk(push, Direction::Input).await,
             event::OUTPUT_STREAM => self.chunk(push, Direction::Output).await,
-            event::INPUT_COMPLETE => self.complete_stream(socket, Direction::Input, payload).await,
-            event::OUTPUT_COMPLETE => self.complete_stream(socket, Direction::Output, payload).await,
+            event::INPUT_COMPLETE => {
+                self.complete_stream(socket, Direction::Input, payload)
+                    .await
+            }
+            event::OUTPUT_COMPLETE => {
+                self.complete_stream(socket, Direction::Output, payload)
+                    .await
+            }
             event::PROGRESS => {
                 self.control(socket, Side::Provider)?;
                 let progress = read_progress(payload.json()?.as_str(), &socket.core.limits)?;
-                socket.core.task_channels.progress(&self.joined, progress).await?;
+                socket
+                    .core
+                    .task_channels
+                    .progress(&self.joined, progress)
+                    .await?;
                 Ok(Answer::Now(Json::empty_object()))
             }
             event::CHECKPOINT => {
                 self.control(socket, Side::Provider)?;
                 let checkpoint = read_checkpoint(payload.json()?.as_str(), &socket.core.limits)?;
-                let is_new = socket.core.task_channels.checkpoint(&self.joined, checkpoint).await?;
+                let is_new = socket
+                    .core
+                    .task_channels
+                    .checkpoint(&self.joined, checkpoint)
+                    .await?;
                 Ok(Answer::Now(or_duplicate(!is_new)))
             }
             event::COMPLETE => {
                 self.control(socket, Side::Provider)?;
                 let ending = read_result(payload.json()?.as_str())?;
-                self.finish(socket, ending, Side::Provider, payload).await.map(|(answer, _)| answer)
+                self.finish(socket, ending, Side::Provider, payload)
+                    .await
+                    .map(|(answer, _)| answer)
             }
             event::ERROR => {
                 self.control(socket, Side::Provider)?;
                 let ending = read_error(payload.json()?.as_str())?;
                 let error = ending.document.clone();
-                let (answer, has_ended) = self.finish(socket, ending, Side::Provider, payload).await?;
+                let (answer, has_ended) =
+                    self.finish(socket, ending, Side::Provider, payload).await?;
                 if has_ended {
-                    socket.core.task_channels.relay(self.joined.task, Side::Client, event::ERROR, error);
+                    socket.core.task_channels.relay(
+                        self.joined.task,
+                        Side::Client,
+                        event::ERROR,
+                        error,
+                    );
                 }
                 Ok(answer)
             }
             event::CANCEL => {
                 self.control(socket, Side::Client)?;
                 let reason = read_reason(payload.json()?.as_str())?;
-                let (answer, _) =
-                    self.finish(socket, Ending::cancelled(reason.as_deref()), Side::Client, payload).await?;
+                let (answer, _) = self
+                    .finish(
+                        socket,
+                        Ending::cancelled(reason.as_deref()),
+                        Side::Client,
+                        payload,
+                    )
+                    .await?;
                 let told = Json::of(&json!({ "reason": reason }));
-                socket.core.task_channels.relay(self.joined.task, Side::Provider, event::CANCEL, told);
+                socket.core.task_channels.relay(
+                    self.joined.task,
+                    Side::Provider,
+                    event::CANCEL,
+                    told,
+                );
                 Ok(answer)
             }
             _ => Err(ErrorCode::UnknownEvent.into()),
@@ -133,16 +199,36 @@ impl TaskChannel {
     }
 
     /// Renews the worker's claim: the attempt named in the event, or else the one that held the task at join time.
-    async fn renew(&mut self, socket: &Socket, name: &str, payload: &OwnedPayload) -> Result<(), Refusal> {
+    async fn renew(
+        &mut self,
+        socket: &Socket,
+        name: &str,
+        payload: &OwnedPayload,
+    ) -> Result<(), Refusal> {
         self.joined.require(Side::Provider)?;
-        let (queues, &Joined { task, agent, claim, .. }) = (&socket.core.queues, &self.joined);
+        let (
+            queues,
+            &Joined {
+                task, agent, claim, ..
+            },
+        ) = (&socket.core.queues, &self.joined);
         let said: Claimed = read_object(payload.json()?.as_str())?;
-        let attempt = queues.calls.renew(agent.into(), task, said.attempt.or(claim.flatten())).await?;
+        let attempt = queues
+            .calls
+            .renew(agent.into(), task, said.attempt.or(claim.flatten()))
+            .await?;
         if name == event::OUTPUT_STREAM && self.output_of != attempt {
             socket.core.task_channels.settle(task).await;
             queues
                 .calls
-                .call(agent.into(), task, Some(attempt), Act::Output { resume: said.resume == Some(true) })
+                .call(
+                    agent.into(),
+                    task,
+                    Some(attempt),
+                    Act::Output {
+                        resume: said.resume == Some(true),
+                    },
+                )
                 .await?;
             self.output_of = attempt;
             self.halves.clear();
@@ -157,34 +243,57 @@ impl TaskChannel {
     }
 
     async fn chunk(&mut self, push: Push<'_>, direction: Direction) -> Result<Answer, Refusal> {
-        let Push { socket, outlet, payload, reference } = push;
+        let Push {
+            socket,
+            outlet,
+            payload,
+            reference,
+        } = push;
         let core = &socket.core;
         let (tenant, agent) = (socket.principal.tenant, self.joined.agent);
-        let (of_stream, of_agent) = (tenant.stream_chunks(&core.limits), tenant.agent_chunks(&core.limits));
+        let (of_stream, of_agent) = (
+            tenant.stream_chunks(&core.limits),
+            tenant.agent_chunks(&core.limits),
+        );
         let buckets = core.streams.agent_buckets();
         let chunks = &mut self.chunks;
         socket
             .throttle(|now_ms| {
-                buckets.wait_ms(agent, of_agent.value, now_ms).max(chunks.wait_ms(of_stream.value, 1, now_ms))
+                buckets
+                    .wait_ms(agent, of_agent.value, now_ms)
+                    .max(chunks.wait_ms(of_stream.value, 1, now_ms))
             })
             .await;
         let now_ms = core.environment.monotonic_ms();
-        buckets.take_at(agent, of_agent.value, now_ms).map_err(|wait_ms| of_agent.exceeded(wait_ms))?;
-        chunks.take(of_stream.value, 1, now_ms).map_err(|wait_ms| of_stream.exceeded(wait_ms))?;
+        buckets
+            .take_at(agent, of_agent.value, now_ms)
+            .map_err(|wait_ms| of_agent.exceeded(wait_ms))?;
+        chunks
+            .take(of_stream.value, 1, now_ms)
+            .map_err(|wait_ms| of_stream.exceeded(wait_ms))?;
         self.joined.require(direction.sender())?;
         let sent = read_chunk(payload.as_sent()?, &core.limits)?;
         // An agent sends in one direction only.
-        let mut before = self.halves.iter().find(|(seq, _)| seq + 1 == sent.seq).map(|(_, half)| *half);
+        let mut before = self
+            .halves
+            .iter()
+            .find(|(seq, _)| seq + 1 == sent.seq)
+            .map(|(_, half)| *half);
         if before.is_none() && sent.begins_with_half() {
             // The high surrogate may have arrived on another connection.
-            before = core.task_channels.half_before(&self.joined, direction, sent.seq).await?;
+            before = core
+                .task_channels
+                .half_before(&self.joined, direction, sent.seq)
+                .await?;
         }
         let chunk = sent.behind(before);
         if let Some(half) = chunk.half() {
             self.halves.truncate(HALVES_MAX - 1);
             self.halves.push_front((chunk.seq, half));
         }
-        core.task_channels.put(&self.joined, direction, chunk, outlet, reference).await?;
+        core.task_channels
+            .put(&self.joined, direction, chunk, outlet, reference)
+            .await?;
         Ok(Answer::Later)
     }
 
@@ -196,7 +305,11 @@ impl TaskChannel {
     ) -> Result<Answer, Refusal> {
         self.control(socket, direction.sender())?;
         let closing = read_closing(payload.json()?.as_str())?;
-        let known = socket.core.task_channels.complete_stream(&self.joined, direction, closing).await?;
+        let known = socket
+            .core
+            .task_channels
+            .complete_stream(&self.joined, direction, closing)
+            .await?;
         Ok(Answer::Now(or_duplicate(known)))
     }
 
@@ -209,17 +322,37 @@ impl TaskChannel {
         side: Side,
         payload: &OwnedPayload,
     ) -> Result<(Answer, bool), Refusal> {
-        let Joined { task, agent, claim, .. } = self.joined;
-        let said: Closing =
-            if claim.is_some() { read_object(payload.json()?.as_str())? } else { Closing::default() };
-        let closing = Closing { attempt: said.attempt.or(claim.flatten()), ..said };
+        let Joined {
+            task, agent, claim, ..
+        } = self.joined;
+        let said: Closing = if claim.is_some() {
+            read_object(payload.json()?.as_str())?
+        } else {
+            Closing::default()
+        };
+        let closing = Closing {
+            attempt: said.attempt.or(claim.flatten()),
+            ..said
+        };
         socket.core.task_channels.settle(task).await;
         let provider = (side == Side::Provider).then_some(agent);
-        let task = socket.core.tasks.endings.close(task, ending, Some(agent), provider, closing).await?;
-        Ok((Answer::Now(task_payload(&task, side)), task.status.is_final()))
+        let task = socket
+            .core
+            .tasks
+            .endings
+            .close(task, ending, Some(agent), provider, closing)
+            .await?;
+        Ok((
+            Answer::Now(task_payload(&task, side)),
+            task.status.is_final(),
+        ))
     }
 }
 
 fn or_duplicate(is_duplicate: bool) -> Json {
-    if is_duplicate { Json::of(&json!({ "duplicate": true })) } else { Json::empty_object() }
+    if is_duplicate {
+        Json::of(&json!({ "duplicate": true }))
+    } else {
+        Json::empty_object()
+    }
 }

@@ -14,14 +14,21 @@ pub struct TaskStreamChannel {
 
 impl TaskStreamChannel {
     pub(super) async fn join(push: Push<'_>, task: TaskId) -> Result<Self, Refusal> {
-        let Push { socket, outlet, payload, reference } = push;
-        let who =
-            socket.core.streams.authorize(&socket.principal, task).await.map_err(
-                |refusal| match refusal.code {
-                    ErrorCode::NotFound => ErrorCode::Unauthorized.into(),
-                    _ => refusal,
-                },
-            )?;
+        let Push {
+            socket,
+            outlet,
+            payload,
+            reference,
+        } = push;
+        let who = socket
+            .core
+            .streams
+            .authorize(&socket.principal, task)
+            .await
+            .map_err(|refusal| match refusal.code {
+                ErrorCode::NotFound => ErrorCode::Unauthorized.into(),
+                _ => refusal,
+            })?;
         let sent = match payload {
             OwnedPayload::Json(json) | OwnedPayload::Cut(json, _) => json.as_str(),
             OwnedPayload::Binary(_) => "{}",
@@ -32,7 +39,13 @@ impl TaskStreamChannel {
             reads_parts: join_reads_parts(sent),
             generation: Some(0),
         };
-        let attachment = socket.core.streams.attach(task, reader, outlet, reference).await?;
-        Ok(Self { _attachment: attachment })
+        let attachment = socket
+            .core
+            .streams
+            .attach(task, reader, outlet, reference)
+            .await?;
+        Ok(Self {
+            _attachment: attachment,
+        })
     }
 }

@@ -33,22 +33,43 @@ struct Cast {
 
 impl TeamChannel {
     pub(super) async fn join(push: Push<'_>, team: TeamId) -> Result<Self, Refusal> {
-        let Push { socket, outlet, reference, .. } = push;
+        let Push {
+            socket,
+            outlet,
+            reference,
+            ..
+        } = push;
         let core = &socket.core;
-        let agent = socket.principal.acting_agent().map_err(|_| ErrorCode::Unauthorized)?;
+        let agent = socket
+            .principal
+            .acting_agent()
+            .map_err(|_| ErrorCode::Unauthorized)?;
         // Subscribe before checking membership, so that a concurrent removal is not missed.
-        let membership = core.pubsub.subscribe(&team_member_topic(team, agent), outlet).await;
+        let membership = core
+            .pubsub
+            .subscribe(&team_member_topic(team, agent), outlet)
+            .await;
         let subscription = core.pubsub.subscribe(outlet.topic(), outlet).await;
         let record = core.teams.of_member(team, agent).await?;
         if core.teams.add_worker(team, agent).await? {
             core.queues.hints.agent_changed(agent);
         }
-        outlet.open(reference, &Json::of(&BTreeMap::from([("team", record.view())])));
-        Ok(Self { team, agent, _subscription: subscription, _membership: membership })
+        outlet.open(
+            reference,
+            &Json::of(&BTreeMap::from([("team", record.view())])),
+        );
+        Ok(Self {
+            team,
+            agent,
+            _subscription: subscription,
+            _membership: membership,
+        })
     }
 
     pub(super) async fn push(&self, push: Push<'_>, name: &str) -> Result<Answer, Refusal> {
-        let Push { socket, payload, .. } = push;
+        let Push {
+            socket, payload, ..
+        } = push;
         let payload = payload.json()?;
         let payload = payload.as_str();
         let environment = &socket.core.environment;
@@ -68,12 +89,25 @@ impl TeamChannel {
             event::KNOWLEDGE_REWARD => {
                 let request = read_object(payload)?;
                 let core = &socket.core;
-                let rewarded =
-                    core.teams.reward(&core.ledger, &core.analytics, self.team, self.agent, request).await;
+                let rewarded = core
+                    .teams
+                    .reward(
+                        &core.ledger,
+                        &core.analytics,
+                        self.team,
+                        self.agent,
+                        request,
+                    )
+                    .await;
                 return rewarded.map(Answer::Now);
             }
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };
-        socket.core.teams.act(self.team, self.agent, action).await.map(Answer::Now)
+        socket
+            .core
+            .teams
+            .act(self.team, self.agent, action)
+            .await
+            .map(Answer::Now)
     }
 }

@@ -42,8 +42,15 @@ impl Actor for SocketActor {
     type State = SocketState;
     type Arguments = Arc<Socket>;
 
-    async fn pre_start(&self, _myself: ActorRef<Wake>, socket: Arc<Socket>) -> ActorResult<SocketState> {
-        Ok(SocketState { socket, asleep: false })
+    async fn pre_start(
+        &self,
+        _myself: ActorRef<Wake>,
+        socket: Arc<Socket>,
+    ) -> ActorResult<SocketState> {
+        Ok(SocketState {
+            socket,
+            asleep: false,
+        })
     }
 
     async fn handle_supervisor_evt(
@@ -54,8 +61,15 @@ impl Actor for SocketActor {
     ) -> ActorResult {
         match event {
             SupervisionEvent::ActorFailed(_, error) => {
-                self.0.in_scope(|| tracing::error!(%error, "a channel crashed"));
-                state.socket.core.metrics.crashes.get_or_create(&[("kind", "join")]).inc();
+                self.0
+                    .in_scope(|| tracing::error!(%error, "a channel crashed"));
+                state
+                    .socket
+                    .core
+                    .metrics
+                    .crashes
+                    .get_or_create(&[("kind", "join")])
+                    .inc();
             }
             SupervisionEvent::ActorTerminated(..) => {}
             _ => return Ok(()),
@@ -143,7 +157,8 @@ impl Socket {
         let is_joined = self.forget(join.outlet.id()).is_some();
         if join.outlet.is_pending() {
             let reference = join.outlet.push_ref().clone();
-            join.outlet.refuse(&reference, &Refusal::new(ErrorCode::JoinCrashed).response());
+            join.outlet
+                .refuse(&reference, &Refusal::new(ErrorCode::JoinCrashed).response());
         } else if is_joined {
             join.outlet.fail(ErrorCode::ChannelCrash.reason());
         } else {
@@ -151,7 +166,11 @@ impl Socket {
             join.outlet.silence();
         }
         for message in waiting {
-            if let JoinMessage::Leave { refs: (join_ref, reference), permit: _until_answered } = message {
+            if let JoinMessage::Leave {
+                refs: (join_ref, reference),
+                permit: _until_answered,
+            } = message
+            {
                 self.answer_leave((&join_ref, &reference), Some(join.outlet.name()));
             }
         }
@@ -161,6 +180,7 @@ impl Socket {
 fn spawn_actor(socket: Arc<Socket>) -> Option<ActorCell> {
     let supervisor = socket.core.sockets.supervisor()?;
     let (actor, _) =
-        ActorRuntime::spawn_linked_instant(None, SocketActor(Span::current()), socket, supervisor).ok()?;
+        ActorRuntime::spawn_linked_instant(None, SocketActor(Span::current()), socket, supervisor)
+            .ok()?;
     Some(actor.get_cell())
 }

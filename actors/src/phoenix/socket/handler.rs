@@ -51,13 +51,15 @@ impl SocketHandler for Socket {
     }
 
     fn take_text(self: &Arc<Self>, text: &str) -> Result<(), &'static str> {
-        let message = decode::text(self.version(), text, &self.core.limits).map_err(|problem| problem.0)?;
+        let message =
+            decode::text(self.version(), text, &self.core.limits).map_err(|problem| problem.0)?;
         self.receive(&message);
         Ok(())
     }
 
     fn take_binary(self: &Arc<Self>, data: &[u8]) -> Result<(), &'static str> {
-        let message = decode::binary(self.version(), data, &self.core.limits).map_err(|problem| problem.0)?;
+        let message =
+            decode::binary(self.version(), data, &self.core.limits).map_err(|problem| problem.0)?;
         self.receive(&message);
         Ok(())
     }

@@ -46,10 +46,15 @@ impl InnerSocket {
         principal: Principal,
         listener: Weak<dyn Listener>,
     ) -> Option<Self> {
-        let place = core.connections.place(principal.credential, core.limits.sockets_per_credential_max)?;
+        let place = core
+            .connections
+            .place(principal.credential, core.limits.sockets_per_credential_max)?;
         let known = Arc::new(OnceLock::new());
-        let transport =
-            InProcessTransport { listener: listener.clone(), socket: known.clone(), rest: Mutex::default() };
+        let transport = InProcessTransport {
+            listener: listener.clone(),
+            socket: known.clone(),
+            rest: Mutex::default(),
+        };
         let socket = Socket::start(SocketParts {
             core: core.clone(),
             mount,
@@ -67,7 +72,9 @@ impl InnerSocket {
 
     /// Returns `false` if `text` is not a valid message. The reply may arrive before this returns.
     pub fn send(&self, text: &str) -> bool {
-        decode::text(Version::V2, text, &self.0.core.limits).map(|message| self.0.receive(&message)).is_ok()
+        decode::text(Version::V2, text, &self.0.core.limits)
+            .map(|message| self.0.receive(&message))
+            .is_ok()
     }
 
     /// Records activity, which keeps the socket from being closed as idle.
@@ -116,7 +123,9 @@ impl Transport for InProcessTransport {
         let mut at = 0;
         while let Some(frame) = encoder::frame_at(&rest[at..]) {
             let end = at + frame.header_bytes + frame.payload_bytes;
-            let Some(payload) = rest.get(at + frame.header_bytes..end) else { break };
+            let Some(payload) = rest.get(at + frame.header_bytes..end) else {
+                break;
+            };
             match frame.opcode {
                 Opcode::Text => std::str::from_utf8(payload)
                     .ok()

@@ -45,7 +45,12 @@ pub(super) enum JoinMessage {
         permit: InFlight,
     },
     /// The client pushes an event.
-    Push { event: SmolStr, payload: OwnedPayload, reference: Ref, permit: InFlight },
+    Push {
+        event: SmolStr,
+        payload: OwnedPayload,
+        reference: Ref,
+        permit: InFlight,
+    },
     Leave {
         /// `join_ref` and `ref`, which the reply must echo.
         refs: (Ref, Ref),
@@ -65,7 +70,10 @@ pub(super) struct JoinActor {
 struct Inner {
     phase: Phase,
     /// Bounded by the socket's in-flight permits, one of which each message holds. `None` while it is empty.
-    #[allow(clippy::box_collection, reason = "idle joins are many, and this is a quarter of the size")]
+    #[allow(
+        clippy::box_collection,
+        reason = "idle joins are many, and this is a quarter of the size"
+    )]
     queue: Option<Box<VecDeque<JoinMessage>>>,
     /// Whether to end once the queue is empty.
     ending: bool,
@@ -81,8 +89,16 @@ impl JoinActor {
     /// Asleep, and not joined yet.
     pub fn new(outlet: Arc<Outlet>, metrics: Arc<Metrics>) -> Arc<Self> {
         metrics.joins.inc();
-        let inner = Inner { phase: Phase::Asleep(None), queue: None, ending: false };
-        Arc::new(Self { outlet, inner: Mutex::new(inner), metrics })
+        let inner = Inner {
+            phase: Phase::Asleep(None),
+            queue: None,
+            ending: false,
+        };
+        Arc::new(Self {
+            outlet,
+            inner: Mutex::new(inner),
+            metrics,
+        })
     }
 
     /// Handles or queues a message. Returns `false` if the join has ended.
@@ -114,7 +130,10 @@ impl JoinActor {
                     return true;
                 }
                 Err(_panicked) => {
-                    self.metrics.crashes.get_or_create(&[("kind", "join")]).inc();
+                    self.metrics
+                        .crashes
+                        .get_or_create(&[("kind", "join")])
+                        .inc();
                     tracing::error!("a channel crashed");
                     socket.join_crashed(self);
                     return true;
@@ -124,7 +143,11 @@ impl JoinActor {
     }
 
     /// Returns the handler for the next queued message; without one, the join sleeps or ends.
-    pub fn handle_next(self: &Arc<Self>, socket: &Arc<Socket>, channel: Option<Channel>) -> Option<Handling> {
+    pub fn handle_next(
+        self: &Arc<Self>,
+        socket: &Arc<Socket>,
+        channel: Option<Channel>,
+    ) -> Option<Handling> {
         let mut inner = self.inner.lock();
         if let Some(message) = inner.queue.as_mut().and_then(|queue| queue.pop_front()) {
             drop(inner);
@@ -171,7 +194,15 @@ impl JoinActor {
     ) -> Handling {
         let (this, socket) = (self.clone(), socket.clone());
         match message {
-            JoinMessage::Join { topic, payload, reference, before, online, cost, permit } => {
+            JoinMessage::Join {
+                topic,
+                payload,
+                reference,
+                before,
+                online,
+                cost,
+                permit,
+            } => {
                 Box::pin(async move {
                     let _until_answered = (permit, online);
                     if let Some((old, answered)) = before {
@@ -182,10 +213,16 @@ impl JoinActor {
                     this.join(&socket, topic, &payload, &reference, &cost).await
                 })
             }
-            JoinMessage::Push { event, payload, reference, permit } => Box::pin(async move {
+            JoinMessage::Push {
+                event,
+                payload,
+                reference,
+                permit,
+            } => Box::pin(async move {
                 let _until_answered = permit;
                 let mut channel = channel;
-                this.push(&socket, channel.as_mut(), &event, payload, &reference).await;
+                this.push(&socket, channel.as_mut(), &event, payload, &reference)
+                    .await;
                 channel
             }),
             JoinMessage::Leave { refs, permit } => Box::pin(async move {
@@ -211,15 +248,26 @@ impl JoinActor {
     ) -> Option<Channel> {
         let joined = match socket.pay(cost).await {
             Ok(()) => {
-                let joined =
-                    Channel::join(Push { socket, outlet: &self.outlet, payload, reference }, topic).await;
+                let joined = Channel::join(
+                    Push {
+                        socket,
+                        outlet: &self.outlet,
+                        payload,
+                        reference,
+                    },
+                    topic,
+                )
+                .await;
                 socket.settle(cost, self.outlet.topic(), joined.is_ok());
                 joined
             }
             Err(refusal) => Err(refusal),
         };
         let outcome = if joined.is_ok() { "ok" } else { "refused" };
-        self.metrics.joins_total.get_or_create(&[("outcome", outcome)]).inc();
+        self.metrics
+            .joins_total
+            .get_or_create(&[("outcome", outcome)])
+            .inc();
         match joined {
             Ok(channel) => Some(channel),
             Err(refusal) => {
@@ -243,10 +291,26 @@ impl JoinActor {
         let Some(channel) = channel else {
             // The push followed a rejected join or a leave.
             let response = super::not_there(NOT_JOINED).response();
-            socket.reply((&Ref::NULL, reference), Some(outlet.name()), Status::Error, &response);
+            socket.reply(
+                (&Ref::NULL, reference),
+                Some(outlet.name()),
+                Status::Error,
+                &response,
+            );
             return;
         };
-        match channel.push(Push { socket, outlet, payload: &payload, reference }, event).await {
+        match channel
+            .push(
+                Push {
+                    socket,
+                    outlet,
+                    payload: &payload,
+                    reference,
+                },
+                event,
+            )
+            .await
+        {
             Ok(Answer::Now(response)) => {
                 outlet.reply(reference, Status::Ok, &response);
             }

@@ -61,7 +61,9 @@ impl AskedFor {
 
     /// Counts a retry of a recently rejected topic, and returns whether it is still free.
     fn is_refused(&mut self, topic: u64, now_ms: u64) -> bool {
-        let Some((at_ms, again)) = self.refused.get_mut(&topic) else { return false };
+        let Some((at_ms, again)) = self.refused.get_mut(&topic) else {
+            return false;
+        };
         *again = again.saturating_add(1);
         now_ms.saturating_sub(*at_ms) < REFUSED_MS && *again <= REFUSED_FREE
     }
@@ -75,7 +77,9 @@ impl AskedFor {
 
 impl Socket {
     fn asked_for(&self) -> MappedMutexGuard<'_, AskedFor> {
-        MutexGuard::map(self.asked_for.lock(), |asked_for| &mut **asked_for.get_or_insert_default())
+        MutexGuard::map(self.asked_for.lock(), |asked_for| {
+            &mut **asked_for.get_or_insert_default()
+        })
     }
 
     /// Classifies a join, and charges it now unless it may be free.
@@ -87,11 +91,19 @@ impl Socket {
             return Ok(JoinCost::Paid);
         };
         let topic_hash = hash(topic.name().as_deref().unwrap_or(name));
-        if self.asked_for().is_refused(topic_hash, self.core.environment.monotonic_ms()) {
+        if self
+            .asked_for()
+            .is_refused(topic_hash, self.core.environment.monotonic_ms())
+        {
             return Ok(JoinCost::Refused);
         }
         let is_first = self.asked_for().is_first(topic_hash);
-        if is_first && self.core.left_behind.holds(agent, topic_hash, self.core.environment.monotonic_ms()) {
+        if is_first
+            && self
+                .core
+                .left_behind
+                .holds(agent, topic_hash, self.core.environment.monotonic_ms())
+        {
             return Ok(JoinCost::CameBack);
         }
         if let (true, Topic::Task(Some(task))) = (is_first, topic) {
@@ -109,7 +121,9 @@ impl Socket {
     /// # Errors
     /// `rate_limited`, or the store cannot be read.
     pub(super) async fn pay(&self, cost: &JoinCost) -> Result<(), Refusal> {
-        let JoinCost::OfTask(task) = cost else { return Ok(()) };
+        let JoinCost::OfTask(task) = cost else {
+            return Ok(());
+        };
         let is_free = match self.core.tasks.queries.get(*task).await {
             Ok(task) => !task.status.is_final() && is_party(&self.principal, &task.parties()),
             Err(StoreError::NotFound) => false,
@@ -118,13 +132,16 @@ impl Socket {
         if is_free {
             return Ok(());
         }
-        self.take_signed_event().inspect_err(|_| self.asked_for().not_yet(hash(&task_topic(*task))))
+        self.take_signed_event()
+            .inspect_err(|_| self.asked_for().not_yet(hash(&task_topic(*task))))
     }
 
     /// Accounts for a join's outcome. A rejected rejoin is charged after all, and a rejection's token covers its
     /// retries. After a success, further joins are charged again.
     pub(super) fn settle(&self, cost: &JoinCost, topic: &str, was_taken: bool) {
-        let (Mount::Main, Some(agent)) = (self.mount, self.principal.agent) else { return };
+        let (Mount::Main, Some(agent)) = (self.mount, self.principal.agent) else {
+            return;
+        };
         let now_ms = self.core.environment.monotonic_ms();
         match (was_taken, cost) {
             (true, JoinCost::Refused) => {
@@ -143,7 +160,9 @@ impl Socket {
     /// Remembers the joined topics, so that rejoining them after a reconnect is free.
     pub(super) fn leave_behind<'a>(&self, topics: impl Iterator<Item = &'a str>) {
         if let (Mount::Main, Some(agent)) = (self.mount, self.principal.agent) {
-            self.core.left_behind.note(agent, topics, self.core.environment.monotonic_ms());
+            self.core
+                .left_behind
+                .note(agent, topics, self.core.environment.monotonic_ms());
         }
     }
 }

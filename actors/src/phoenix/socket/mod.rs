@@ -108,7 +108,14 @@ impl Socket {
     /// A new connection. Its actors sleep until there is something to do.
     #[must_use]
     pub fn start(parts: SocketParts) -> Arc<Self> {
-        let SocketParts { core, mount, principal, place, version, sink } = parts;
+        let SocketParts {
+            core,
+            mount,
+            principal,
+            place,
+            version,
+            sink,
+        } = parts;
         let now_ms = core.environment.monotonic_ms();
         let socket = Arc::new_cyclic(|myself| Self {
             sink,
@@ -132,8 +139,11 @@ impl Socket {
             version,
         });
         let weak: std::sync::Weak<dyn Connection> = socket.myself.clone();
-        let _once =
-            socket.registered.set(socket.core.connections.register_in(Some(place), &socket.principal, weak));
+        let _once = socket.registered.set(socket.core.connections.register_in(
+            Some(place),
+            &socket.principal,
+            weak,
+        ));
         socket.core.metrics.sockets.inc();
         socket
     }
@@ -166,7 +176,9 @@ impl Socket {
             Action::Heartbeat => {
                 self.core.metrics.heartbeats_received.inc();
                 let (refs, topic) = ((&Ref::NULL, &message.reference), message.topic.as_deref());
-                self.sink.write_soon(|out| encode::reply(out, self.version, refs, topic, Status::Ok, b"{}"));
+                self.sink.write_soon(|out| {
+                    encode::reply(out, self.version, refs, topic, Status::Ok, b"{}")
+                });
             }
             Action::Start(topic) => {
                 self.count("join");
@@ -174,12 +186,15 @@ impl Socket {
             }
             Action::RefuseJoin => self.refuse(
                 message,
-                &limit!(self.core.limits, topics_per_socket_max).refusal(ErrorCode::TooManyChannels),
+                &limit!(self.core.limits, topics_per_socket_max)
+                    .refusal(ErrorCode::TooManyChannels),
             ),
             Action::Push(join) => self.push(message, &join),
             Action::Leave(join) => {
                 self.count("leave");
-                let Some((socket, permit)) = self.permit() else { return };
+                let Some((socket, permit)) = self.permit() else {
+                    return;
+                };
                 let refs = (message.join_ref.clone(), message.reference.clone());
                 if !join.tell(&socket, JoinMessage::Leave { refs, permit }) {
                     self.answer_leave(refs_of(message), message.topic.as_deref());
@@ -222,7 +237,11 @@ impl Socket {
         let mut session = self.session.lock();
         match session.route(message, limits.topics_per_socket_max) {
             Route::Heartbeat => Action::Heartbeat,
-            Route::Join => match message.topic.as_deref().and_then(|name| Topic::parse(self.mount, name)) {
+            Route::Join => match message
+                .topic
+                .as_deref()
+                .and_then(|name| Topic::parse(self.mount, name))
+            {
                 Some(topic) => Action::Start(topic),
                 None => Action::Unmatched,
             },
@@ -251,9 +270,12 @@ impl Socket {
 
     fn push(&self, message: &Inbound<'_>, join: &Arc<JoinActor>) {
         self.core.metrics.pushes_received.inc();
-        let Some((socket, permit)) = self.permit() else { return };
+        let Some((socket, permit)) = self.permit() else {
+            return;
+        };
         if let Err(refusal) = self.take_message() {
-            join.outlet.reply(&message.reference, Status::Error, &refusal.response());
+            join.outlet
+                .reply(&message.reference, Status::Error, &refusal.response());
             return;
         }
         let push = JoinMessage::Push {
@@ -269,21 +291,32 @@ impl Socket {
     fn permit(&self) -> Option<(Arc<Self>, InFlight)> {
         let socket = self.myself.upgrade()?;
         self.in_flight.fetch_add(1, Ordering::Relaxed);
-        Some((socket.clone(), InFlight(socket, self.next_share.lock().take())))
+        Some((
+            socket.clone(),
+            InFlight(socket, self.next_share.lock().take()),
+        ))
     }
 
     fn join(&self, message: &Inbound<'_>, topic: Topic) {
         let name = SmolStr::from(message.topic.as_deref().unwrap_or_default());
-        let cost = match self.take_message().and_then(|()| self.join_cost(&name, topic)) {
+        let cost = match self
+            .take_message()
+            .and_then(|()| self.join_cost(&name, topic))
+        {
             Ok(cost) => cost,
             Err(refusal) => {
                 self.refuse(message, &refusal);
                 return;
             }
         };
-        let Some((socket, permit)) = self.permit() else { return };
+        let Some((socket, permit)) = self.permit() else {
+            return;
+        };
         let mut session = self.session.lock();
-        let old = session.iter().find(|join| join.topic == name).map(|join| join.handle.clone());
+        let old = session
+            .iter()
+            .find(|join| join.topic == name)
+            .map(|join| join.handle.clone());
         let replaced = old.as_ref().map(|old| old.outlet.push_ref().clone());
         let owner: std::sync::Weak<dyn JoinOwner> = self.myself.clone();
         let outlet = Outlet::new(
@@ -292,8 +325,14 @@ impl Socket {
             self.sink.clone(),
             self.version,
             // The usual, canonical spelling is shared with the session.
-            topic.name().filter(|canonical| *canonical != name).map_or_else(|| name.clone(), SmolStr::from),
-            JoinRefs { join_ref: &message.join_ref, reference: &message.reference },
+            topic
+                .name()
+                .filter(|canonical| *canonical != name)
+                .map_or_else(|| name.clone(), SmolStr::from),
+            JoinRefs {
+                join_ref: &message.join_ref,
+                reference: &message.reference,
+            },
             replaced,
         );
         let outlet = Arc::new(outlet.written(&name));
@@ -304,7 +343,10 @@ impl Socket {
         let (mut before, mut online) = (None, None);
         if let Some(old) = old {
             if matches!(topic, Topic::Agent(_) | Topic::Discovery) {
-                online = self.principal.agent.and_then(|agent| self.core.online.hold(agent));
+                online = self
+                    .principal
+                    .agent
+                    .and_then(|agent| self.core.online.hold(agent));
             }
             // Every join gets a reply, so the new join waits until the old join has been answered.
             match old.outlet.when_answered() {
@@ -314,13 +356,29 @@ impl Socket {
         }
         let payload = OwnedPayload::from(message.payload);
         let reference = message.reference.clone();
-        join.tell(&socket, JoinMessage::Join { topic, payload, reference, before, online, cost, permit });
+        join.tell(
+            &socket,
+            JoinMessage::Join {
+                topic,
+                payload,
+                reference,
+                before,
+                online,
+                cost,
+                permit,
+            },
+        );
     }
 
     fn take_message(&self) -> Result<(), Refusal> {
-        let (limit, now_ms) =
-            (self.principal.tenant.socket_messages(&self.core.limits), self.core.environment.monotonic_ms());
-        self.bucket.lock().take(limit.value, 1, now_ms).map_err(|wait_ms| limit.exceeded(wait_ms))
+        let (limit, now_ms) = (
+            self.principal.tenant.socket_messages(&self.core.limits),
+            self.core.environment.monotonic_ms(),
+        );
+        self.bucket
+            .lock()
+            .take(limit.value, 1, now_ms)
+            .map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
     /// Takes a token from the agent's rate limit for joins and signed events on the main socket.
@@ -328,7 +386,9 @@ impl Socket {
     /// # Errors
     /// `rate_limited`
     pub fn take_signed_event(&self) -> Result<(), Refusal> {
-        let Some(agent) = self.principal.agent else { return Ok(()) };
+        let Some(agent) = self.principal.agent else {
+            return Ok(());
+        };
         let now_ms = self.core.environment.monotonic_ms();
         self.core
             .join_buckets
@@ -338,7 +398,12 @@ impl Socket {
 
     fn refuse(&self, message: &Inbound<'_>, refusal: &Refusal) {
         self.count("refused");
-        self.reply(refs_of(message), message.topic.as_deref(), Status::Error, &refusal.response());
+        self.reply(
+            refs_of(message),
+            message.topic.as_deref(),
+            Status::Error,
+            &refusal.response(),
+        );
     }
 
     fn reply(&self, refs: (&Ref, &Ref), topic: Option<&str>, status: Status, response: &Json) {
@@ -347,12 +412,18 @@ impl Socket {
     }
 
     fn count(&self, kind: &'static str) {
-        self.core.metrics.messages_received.get_or_create(&[("kind", kind)]).inc();
+        self.core
+            .metrics
+            .messages_received
+            .get_or_create(&[("kind", kind)])
+            .inc();
     }
 
     /// Removes a join from the session, if present.
     fn forget(&self, outlet: OutletId) -> Option<Join<Arc<JoinActor>>> {
-        self.session.lock().remove(|join| join.outlet.id() == outlet)
+        self.session
+            .lock()
+            .remove(|join| join.outlet.id() == outlet)
     }
 
     pub fn close(&self, code: CloseCode, reason: &str) {
@@ -390,8 +461,17 @@ impl Drop for Socket {
 
 impl Connection for Socket {
     fn describe(&self) -> Description {
-        let topics = self.session.lock().iter().map(|join| join.topic.to_string()).collect();
-        Description { topics, queued_bytes: self.sink.queued_bytes(), ..Description::of("phoenix") }
+        let topics = self
+            .session
+            .lock()
+            .iter()
+            .map(|join| join.topic.to_string())
+            .collect();
+        Description {
+            topics,
+            queued_bytes: self.sink.queued_bytes(),
+            ..Description::of("phoenix")
+        }
     }
 
     fn end(&self, code: CloseCode, reason: &str) {
@@ -402,7 +482,8 @@ impl Connection for Socket {
         let silent_ms = now_ms.saturating_sub(self.life.heard_at_ms());
         let limits = &self.core.limits;
         // While the node has stopped reading, it cannot hear the pings of a healthy worker.
-        let is_reading = self.in_flight.load(Ordering::Relaxed) < limits.requests_in_flight_per_socket_max;
+        let is_reading =
+            self.in_flight.load(Ordering::Relaxed) < limits.requests_in_flight_per_socket_max;
         let is_blocked = is_reading && silent_ms >= self.silence_max_ms.load(Ordering::Relaxed);
         if is_blocked || silent_ms >= limits.socket_idle_timeout_ms {
             self.close(CloseCode::ProtocolError, "idle timeout");
@@ -438,7 +519,11 @@ impl From<Payload<'_>> for OwnedPayload {
             Payload::Json(raw) => {
                 let json = Json::from_raw(raw);
                 let is_cut = json.as_str() != raw.get() && has_lone_surrogates(raw.get());
-                if is_cut { Self::Cut(json, raw.get().into()) } else { Self::Json(json) }
+                if is_cut {
+                    Self::Cut(json, raw.get().into())
+                } else {
+                    Self::Json(json)
+                }
             }
             Payload::Binary(data) => Self::Binary(Bytes::copy_from_slice(data)),
         }

@@ -32,7 +32,8 @@ impl Throttle {
             }
             since_ms => since_ms,
         };
-        (wait_ms <= WAIT_MS_MAX && now_ms.saturating_sub(since_ms) < BEHIND_MS_MAX).then_some(wait_ms)
+        (wait_ms <= WAIT_MS_MAX && now_ms.saturating_sub(since_ms) < BEHIND_MS_MAX)
+            .then_some(wait_ms)
     }
 }
 
@@ -41,7 +42,9 @@ impl Socket {
     pub async fn throttle(&self, mut wait_ms: impl FnMut(u64) -> u64) {
         loop {
             let now_ms = self.core.environment.monotonic_ms();
-            let Some(wait_ms) = self.throttle.wait_ms(wait_ms(now_ms), now_ms) else { return };
+            let Some(wait_ms) = self.throttle.wait_ms(wait_ms(now_ms), now_ms) else {
+                return;
+            };
             tokio::time::sleep(Duration::from_millis(wait_ms)).await;
         }
     }
@@ -55,8 +58,15 @@ mod tests {
     fn a_burst_waits_and_a_flood_does_not_for_ever() {
         let throttle = Throttle::default();
         assert_eq!(throttle.wait_ms(0, 1), None);
-        assert_eq!((throttle.wait_ms(5, 10), throttle.wait_ms(5, 5_009)), (Some(5), Some(5)));
-        assert_eq!(throttle.wait_ms(5, 5_010), None, "it was behind all the time");
+        assert_eq!(
+            (throttle.wait_ms(5, 10), throttle.wait_ms(5, 5_009)),
+            (Some(5), Some(5))
+        );
+        assert_eq!(
+            throttle.wait_ms(5, 5_010),
+            None,
+            "it was behind all the time"
+        );
         assert_eq!(throttle.wait_ms(0, 5_020), None);
         assert_eq!(throttle.wait_ms(5, 5_030), Some(5), "it had caught up");
         assert_eq!(throttle.wait_ms(1_001, 5_040), None, "that is not soon");

@@ -54,7 +54,8 @@ pub trait AppHistoryStore: Send + Sync + 'static {
     async fn save_positions(&self, positions: Vec<SavedPosition>) -> StoreResult<()>;
     /// Uses up one saved position of a subscription. If a peer's connections have left several, returns the lowest and
     /// keeps it for the other connections, so that none loses a message.
-    async fn take_position(&self, key: SubscriptionKey, now: Timestamp) -> StoreResult<Option<u64>>;
+    async fn take_position(&self, key: SubscriptionKey, now: Timestamp)
+    -> StoreResult<Option<u64>>;
     /// Deletes expired history, bounded by `rows_max`. Returns the number of rows deleted.
     async fn purge_channels(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize>;
 }

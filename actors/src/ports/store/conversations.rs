@@ -106,7 +106,11 @@ pub trait ConversationStore: Send + Sync + 'static {
         state: StoredState,
     ) -> StoreResult<Result<(), Refusal>>;
     /// The turn with the first of these names that any has.
-    async fn find_turn(&self, id: ConversationId, names: Vec<TurnName>) -> StoreResult<Option<TurnEntry>>;
+    async fn find_turn(
+        &self,
+        id: ConversationId,
+        names: Vec<TurnName>,
+    ) -> StoreResult<Option<TurnEntry>>;
     /// The changed turns, in the order of their last changes.
     async fn turns_changed(
         &self,
@@ -138,6 +142,10 @@ pub trait ConversationStore: Send + Sync + 'static {
         locks: Locks,
     ) -> StoreResult<Option<ErasedTasks>>;
     /// Makes a turn a task of its own.
-    async fn remove_turn(&self, id: ConversationId, task: TaskId, now: Timestamp)
-    -> StoreResult<TurnRemoval>;
+    async fn remove_turn(
+        &self,
+        id: ConversationId,
+        task: TaskId,
+        now: Timestamp,
+    ) -> StoreResult<TurnRemoval>;
 }

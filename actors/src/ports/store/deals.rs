@@ -61,6 +61,10 @@ pub trait DealStore: Send + Sync + 'static {
     /// Does nothing if the wait's revision has changed.
     async fn set_deal_result(&self, deal: Deal, revision: u64, result: Json) -> StoreResult<()>;
     /// Sets when a wait is due next, or deletes it. Does nothing if its revision has changed.
-    async fn finish_deal_wait(&self, deal: Deal, revision: u64, due_at: Option<Timestamp>)
-    -> StoreResult<()>;
+    async fn finish_deal_wait(
+        &self,
+        deal: Deal,
+        revision: u64,
+        due_at: Option<Timestamp>,
+    ) -> StoreResult<()>;
 }

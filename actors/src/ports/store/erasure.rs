@@ -119,7 +119,8 @@ pub trait ErasureStore: Send + Sync + 'static {
     /// Whether any agent lists a capability.
     async fn is_offered(&self, normalized_capability: String) -> StoreResult<bool>;
     /// Deletes accounts. No row may refer to them any more.
-    async fn delete_accounts(&self, accounts: Vec<AccountId>) -> StoreResult<Result<(), Unsettled>>;
+    async fn delete_accounts(&self, accounts: Vec<AccountId>)
+    -> StoreResult<Result<(), Unsettled>>;
 
     /// Empties the embedded store's journals, which may hold copies of deleted rows.
     async fn clear_journals(&self) -> StoreResult<()>;

@@ -57,6 +57,10 @@ pub trait FigureStore: Send + Sync + 'static {
     /// Records a node's load, and returns the loads of all nodes that reported within [`LOAD_COUNTS_MS`].
     async fn share_load(&self, node: &str, load: f64, now: Timestamp) -> StoreResult<Vec<f64>>;
     /// Deletes these agents' figures. In the global ones, these capabilities become [`OTHER`].
-    async fn erase_figures(&self, agents: Vec<AgentId>, capabilities: Vec<SmolStr>) -> StoreResult<()>;
+    async fn erase_figures(
+        &self,
+        agents: Vec<AgentId>,
+        capabilities: Vec<SmolStr>,
+    ) -> StoreResult<()>;
     async fn close_figures(&self);
 }

@@ -89,7 +89,11 @@ pub trait FileStore: Send + Sync + 'static {
     async fn add_piece(&self, file: FileId, piece: NewPiece, due_at: Timestamp) -> StoreResult<()>;
 
     /// Makes the file readable. If its owner has the same file already, discards the upload and returns that one.
-    async fn finish_upload(&self, file: StoredFile, kept_until: Timestamp) -> StoreResult<StoredFile>;
+    async fn finish_upload(
+        &self,
+        file: StoredFile,
+        kept_until: Timestamp,
+    ) -> StoreResult<StoredFile>;
 
     /// The owner's oldest file that is the same as this one. It is kept until then, unless a task that holds it is deleted.
     async fn reuse_file(
@@ -100,12 +104,17 @@ pub trait FileStore: Send + Sync + 'static {
     ) -> StoreResult<Option<StoredFile>>;
 
     /// A readable file, if the reader may read it. Without a reader, any.
-    async fn file(&self, id: FileId, reader: Option<FileReader>) -> StoreResult<Option<StoredFile>>;
+    async fn file(&self, id: FileId, reader: Option<FileReader>)
+    -> StoreResult<Option<StoredFile>>;
 
     async fn file_piece(&self, id: FileId, number: u64) -> StoreResult<Option<Bytes>>;
 
     /// Changes nothing and returns a file that the reader may not read, if there is one. `LimitReached`: too many.
-    async fn attach_files(&self, attachment: Attachment, reader: FileReader) -> StoreResult<Option<FileId>>;
+    async fn attach_files(
+        &self,
+        attachment: Attachment,
+        reader: FileReader,
+    ) -> StoreResult<Option<FileId>>;
 
     /// The oldest first.
     async fn files_of_task(&self, task: TaskId) -> StoreResult<Vec<StoredFile>>;

@@ -58,7 +58,13 @@ pub trait HostedStore: Send + Sync + 'static {
     /// Stores a timer, replacing any with the same id. Returns it, or the existing timer that it duplicates.
     async fn set_timer(&self, key: Key, epoch: u64, set: NewTimer) -> StoreResult<Timer>;
     /// A page of an instance's timers in firing order, or only the one with `id`.
-    async fn timers(&self, key: Key, id: Option<SmolStr>, skip: u32, most: usize) -> StoreResult<Vec<Timer>>;
+    async fn timers(
+        &self,
+        key: Key,
+        id: Option<SmolStr>,
+        skip: u32,
+        most: usize,
+    ) -> StoreResult<Vec<Timer>>;
     /// Returns whether the timer existed.
     async fn cancel_timer(&self, key: Key, epoch: u64, id: SmolStr) -> StoreResult<bool>;
     /// Takes an exclusive lease, expiring at `until`, on due timers of `classes`. Takes only the first of each

@@ -17,5 +17,9 @@ pub trait InputSchemaStore: Send + Sync + 'static {
         now: Timestamp,
     ) -> StoreResult<()>;
     /// For each capability of active agents, the one that was set last. `of_all` ignores the search's audience.
-    async fn input_schemas(&self, search: CapabilitySearch, of_all: bool) -> StoreResult<Vec<InputSchema>>;
+    async fn input_schemas(
+        &self,
+        search: CapabilitySearch,
+        of_all: bool,
+    ) -> StoreResult<Vec<InputSchema>>;
 }

@@ -30,8 +30,15 @@ pub trait InterventionStore: Send + Sync + 'static {
     /// Stores a question's outcome. `Conflict`: it is already settled.
     async fn settle_intervention(&self, app: AppId, settled: Intervention) -> StoreResult<()>;
     /// Open questions past their deadline, with their apps.
-    async fn due_interventions(&self, now: Timestamp, most: usize)
-    -> StoreResult<Vec<(AppId, Intervention)>>;
+    async fn due_interventions(
+        &self,
+        now: Timestamp,
+        most: usize,
+    ) -> StoreResult<Vec<(AppId, Intervention)>>;
     /// Deletes up to `rows_max` questions settled before `settled_before`. Returns the number deleted.
-    async fn purge_interventions(&self, settled_before: Timestamp, rows_max: usize) -> StoreResult<usize>;
+    async fn purge_interventions(
+        &self,
+        settled_before: Timestamp,
+        rows_max: usize,
+    ) -> StoreResult<usize>;
 }

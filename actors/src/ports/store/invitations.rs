@@ -17,6 +17,10 @@ pub enum Invitation {
 #[async_trait]
 pub trait InvitationStore: Send + Sync + 'static {
     /// Up to `limit` of each kind and role: those with the latest deadlines after `now`.
-    async fn invitations(&self, agent: AgentId, now: Timestamp, limit: usize)
-    -> StoreResult<Vec<Invitation>>;
+    async fn invitations(
+        &self,
+        agent: AgentId,
+        now: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<Invitation>>;
 }

@@ -33,7 +33,10 @@ pub enum Accepted {
 /// The bytes a message counts against its recipient's queue limit.
 #[must_use]
 pub fn queued_bytes(message: &Message) -> usize {
-    message.payload.as_ref().map_or(0, |payload| payload.as_bytes().len())
+    message
+        .payload
+        .as_ref()
+        .map_or(0, |payload| payload.as_bytes().len())
 }
 
 /// A message with its queue position.
@@ -52,7 +55,12 @@ impl Mail {
     #[must_use]
     pub const fn counted(&self) -> CountedPush {
         let (id, retries) = (self.message.id, self.message.retries);
-        CountedPush { seq: self.seq, id, retries, is_open: self.is_open }
+        CountedPush {
+            seq: self.seq,
+            id,
+            retries,
+            is_open: self.is_open,
+        }
     }
 }
 
@@ -69,7 +77,10 @@ pub struct Waiting {
 impl Waiting {
     /// Sums per-sender `(messages, bytes)`, and lists the senders that reach either threshold in `heavy`.
     #[must_use]
-    pub fn of(senders: impl Iterator<Item = (AgentId, (usize, usize))>, heavy: (usize, usize)) -> Self {
+    pub fn of(
+        senders: impl Iterator<Item = (AgentId, (usize, usize))>,
+        heavy: (usize, usize),
+    ) -> Self {
         let mut waiting = Self::default();
         for (sender, (messages, bytes)) in senders {
             waiting.messages += messages;
@@ -145,7 +156,11 @@ pub trait MessageStore: Send + Sync + 'static {
     async fn settle_messages(&self, settle: Vec<Settle>) -> StoreResult<Vec<StoreResult<Outcome>>>;
     async fn message(&self, id: MessageId) -> StoreResult<Message>;
     /// Messages, newest first. The total is capped at [`COUNTED_MAX`](super::COUNTED_MAX).
-    async fn messages(&self, filter: MessageFilter, page: PageRequest) -> StoreResult<Page<Message>>;
+    async fn messages(
+        &self,
+        filter: MessageFilter,
+        page: PageRequest,
+    ) -> StoreResult<Page<Message>>;
     /// Returns an agent's oldest unsettled messages not in `known`, and whether there may be more. Limited to
     /// `count_max` and about `bytes_max`, but at least one if any exists. Counts the first delivery attempt if not yet
     /// counted. An at-most-once message is returned to only one caller.
@@ -158,12 +173,26 @@ pub trait MessageStore: Send + Sync + 'static {
         now: Timestamp,
     ) -> StoreResult<(Vec<Mail>, bool)>;
     /// Counts a retry for each message, unless already counted. Returns the unsettled ones in seq order.
-    async fn retry_mail(&self, to: AgentId, attempts: Vec<Attempt>, now: Timestamp)
-    -> StoreResult<Vec<Mail>>;
+    async fn retry_mail(
+        &self,
+        to: AgentId,
+        attempts: Vec<Attempt>,
+        now: Timestamp,
+    ) -> StoreResult<Vec<Mail>>;
     /// The unsettled messages among `seqs`, in seq order, up to about `bytes_max` but at least one.
-    async fn read_mail(&self, to: AgentId, seqs: Vec<u64>, bytes_max: usize) -> StoreResult<Vec<Mail>>;
+    async fn read_mail(
+        &self,
+        to: AgentId,
+        seqs: Vec<u64>,
+        bytes_max: usize,
+    ) -> StoreResult<Vec<Mail>>;
     /// Dead-letters the unsettled messages among `seqs` that have exhausted their retries, and returns them.
-    async fn fail_mail(&self, to: AgentId, seqs: Vec<u64>, now: Timestamp) -> StoreResult<Vec<Outcome>>;
+    async fn fail_mail(
+        &self,
+        to: AgentId,
+        seqs: Vec<u64>,
+        now: Timestamp,
+    ) -> StoreResult<Vec<Outcome>>;
     /// Requeues messages as never pushed, because no subscriber received them. Skips those with attempts counted after
     /// `pushed`.
     async fn requeue_mail(&self, to: AgentId, pushed: Vec<Attempt>) -> StoreResult<()>;
@@ -172,10 +201,23 @@ pub trait MessageStore: Send + Sync + 'static {
     /// Whether a sender's idempotency key matches an unexpired message.
     async fn is_known(&self, from: AgentId, key: String, now: Timestamp) -> StoreResult<bool>;
     /// Measures an agent's queue, up to the oldest `most` messages. For `heavy`, see [`Waiting::of`].
-    async fn waiting_mail(&self, to: AgentId, most: usize, heavy: (usize, usize)) -> StoreResult<Waiting>;
+    async fn waiting_mail(
+        &self,
+        to: AgentId,
+        most: usize,
+        heavy: (usize, usize),
+    ) -> StoreResult<Waiting>;
     /// Drops the payloads of up to `rows_max` messages past retention, oldest first. Returns their number, and those
     /// whose status became expired.
-    async fn expire_messages(&self, now: Timestamp, rows_max: usize) -> StoreResult<(usize, Vec<Outcome>)>;
+    async fn expire_messages(
+        &self,
+        now: Timestamp,
+        rows_max: usize,
+    ) -> StoreResult<(usize, Vec<Outcome>)>;
     /// Deletes up to `rows_max` messages that expired before `expired_before`, oldest first. Returns the count.
-    async fn purge_messages(&self, expired_before: Timestamp, rows_max: usize) -> StoreResult<usize>;
+    async fn purge_messages(
+        &self,
+        expired_before: Timestamp,
+        rows_max: usize,
+    ) -> StoreResult<usize>;
 }

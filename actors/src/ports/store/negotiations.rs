@@ -46,6 +46,10 @@ pub trait NegotiationStore: Send + Sync + 'static {
         writes: DealWrites,
     ) -> StoreResult<()>;
     /// Negotiations still stored as open after their deadline, most overdue first.
-    async fn negotiations_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<NegotiationId>>;
+    async fn negotiations_due(
+        &self,
+        now: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<NegotiationId>>;
     async fn agreement(&self, id: AgreementId) -> StoreResult<Agreement>;
 }

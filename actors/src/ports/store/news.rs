@@ -19,5 +19,9 @@ pub trait NewsStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<(Option<NoticeCursor>, Vec<TaskNews>)>;
     /// Saves the cursors that readers have reached on connections to `node`.
-    async fn note_news_heard(&self, node: &str, heard: Vec<(Owner, NoticeCursor)>) -> StoreResult<()>;
+    async fn note_news_heard(
+        &self,
+        node: &str,
+        heard: Vec<(Owner, NoticeCursor)>,
+    ) -> StoreResult<()>;
 }

@@ -21,7 +21,11 @@ pub trait PaymentStore: Send + Sync + 'static {
     ) -> StoreResult<()>;
     async fn payment_channel(&self, id: PaymentChannelId) -> StoreResult<Channel>;
     /// The channels of an agent, newest first by id.
-    async fn payment_channels(&self, agent: AgentId, page: PageRequest) -> StoreResult<Page<Channel>>;
+    async fn payment_channels(
+        &self,
+        agent: AgentId,
+        page: PageRequest,
+    ) -> StoreResult<Page<Channel>>;
     /// The channels in a state, newest first by id.
     async fn payment_channels_in(
         &self,
@@ -42,7 +46,14 @@ pub trait PaymentStore: Send + Sync + 'static {
         query: ReceiptQuery,
     ) -> StoreResult<Option<Receipt>>;
     /// The oldest `limit` disputed channels, each with its two agents.
-    async fn disputed_channels(&self, limit: usize) -> StoreResult<Vec<(PaymentChannelId, [AgentId; 2])>>;
+    async fn disputed_channels(
+        &self,
+        limit: usize,
+    ) -> StoreResult<Vec<(PaymentChannelId, [AgentId; 2])>>;
     /// Channels with a deadline that has passed, oldest first.
-    async fn payment_channels_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<PaymentChannelId>>;
+    async fn payment_channels_due(
+        &self,
+        now: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<PaymentChannelId>>;
 }

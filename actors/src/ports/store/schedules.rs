@@ -39,12 +39,24 @@ pub enum ScheduleSelection {
 pub trait ScheduleStore: Send + Sync + 'static {
     async fn schedule(&self, id: ScheduleId) -> StoreResult<StoredSchedule>;
 
-    async fn schedules(&self, owner: ConversationOwner, page: PageRequest) -> StoreResult<Page<Schedule>>;
+    async fn schedules(
+        &self,
+        owner: ConversationOwner,
+        page: PageRequest,
+    ) -> StoreResult<Page<Schedule>>;
 
     /// Creates a schedule, or lets the stored one take over the declaration.
-    async fn declare_schedule(&self, declaration: Declaration) -> StoreResult<Result<Schedule, Refusal>>;
+    async fn declare_schedule(
+        &self,
+        declaration: Declaration,
+    ) -> StoreResult<Result<Schedule, Refusal>>;
 
-    async fn pause_schedule(&self, id: ScheduleId, is_paused: bool, now: Timestamp) -> StoreResult<Schedule>;
+    async fn pause_schedule(
+        &self,
+        id: ScheduleId,
+        is_paused: bool,
+        now: Timestamp,
+    ) -> StoreResult<Schedule>;
 
     /// Returns how many there were.
     async fn delete_schedules(&self, selection: ScheduleSelection) -> StoreResult<usize>;

@@ -29,7 +29,8 @@ pub trait StallStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<UnattendedTask>>;
     /// Recorded stalls, paged by task id. `chunks` is the maximum value if the task has since ended or been reassigned.
-    async fn stalls(&self, after: Option<TaskId>, limit: usize) -> StoreResult<Vec<UnattendedTask>>;
+    async fn stalls(&self, after: Option<TaskId>, limit: usize)
+    -> StoreResult<Vec<UnattendedTask>>;
     /// Marks an open task as stalled and returns it, at most once per provider.
     async fn note_stall(&self, stall: UnattendedTask, now: Timestamp) -> StoreResult<Option<Task>>;
     /// Clears a stall. Returns the task if it was marked as stalled and is still open.

@@ -30,7 +30,12 @@ pub struct StepList {
 #[async_trait]
 pub trait StepStore: Send + Sync + 'static {
     /// A page of whole records from a number on, with the outcomes that waiting ones have not taken yet.
-    async fn step_records(&self, task: TaskId, from: u32, only_waiting: bool) -> StoreResult<RecordPage>;
+    async fn step_records(
+        &self,
+        task: TaskId,
+        from: u32,
+        only_waiting: bool,
+    ) -> StoreResult<RecordPage>;
     async fn step_record(&self, task: TaskId, number: u32) -> StoreResult<StepRecord>;
     async fn steps(&self, task: TaskId, selection: StepSelection) -> StoreResult<StepList>;
     /// All records, with only what a retry is planned from.
@@ -49,7 +54,11 @@ pub trait StepStore: Send + Sync + 'static {
     /// Whether the worker holds a retry that has taken this ended child over from an earlier task.
     async fn is_kept_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool>;
     /// A task's log with each line's writer, oldest first; with a key, only the lines of that record.
-    async fn log_lines(&self, task: TaskId, key: Option<String>) -> StoreResult<Vec<(AgentId, LogLine)>>;
+    async fn log_lines(
+        &self,
+        task: TaskId,
+        key: Option<String>,
+    ) -> StoreResult<Vec<(AgentId, LogLine)>>;
     /// Tasks that wait after an attempt, and that this agent has held or its owner's agents have submitted; newest first.
     async fn parked_tasks(
         &self,

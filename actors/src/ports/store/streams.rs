@@ -80,7 +80,11 @@ impl Append {
     /// Bytes of the append's chunks, as [`Chunk::weight`] counts them, and of its records.
     #[must_use]
     pub fn weight(&self) -> usize {
-        let steps = self.saved.iter().flat_map(|saved| &saved.steps).map(|steps| steps.writes.bytes());
+        let steps = self
+            .saved
+            .iter()
+            .flat_map(|saved| &saved.steps)
+            .map(|steps| steps.writes.bytes());
         self.chunks.iter().map(Chunk::weight).chain(steps).sum()
     }
 }
@@ -101,11 +105,16 @@ pub trait StreamStore: Send + Sync + 'static {
         bytes_max: usize,
     ) -> StoreResult<StreamHead>;
     /// Reads a stream's head without claiming it.
-    async fn stream_head(&self, task: TaskId, chunks_max: usize, bytes_max: usize)
-    -> StoreResult<StreamHead>;
+    async fn stream_head(
+        &self,
+        task: TaskId,
+        chunks_max: usize,
+        bytes_max: usize,
+    ) -> StoreResult<StreamHead>;
     /// Records which node should own a stream, after the owner's appends. Returns `false` and does not, if the epoch is stale
     /// or a node runs that knows no such rule.
-    async fn set_producer_node(&self, task: TaskId, epoch: u64, node: SmolStr) -> StoreResult<bool>;
+    async fn set_producer_node(&self, task: TaskId, epoch: u64, node: SmolStr)
+    -> StoreResult<bool>;
     async fn producer_node(&self, task: TaskId) -> StoreResult<Option<SmolStr>>;
     /// Queues an append, waiting only for queue capacity. `done` is called once the chunks are durable, for each task in
     /// submission order.
@@ -119,7 +128,11 @@ pub trait StreamStore: Send + Sync + 'static {
         bytes_max: usize,
     ) -> StoreResult<Vec<Chunk>>;
     /// Looks up chunk seqs by idempotency key. Unknown keys are omitted.
-    async fn seqs_of_keys(&self, task: TaskId, keys: &[SmolStr]) -> StoreResult<Vec<(SmolStr, u64)>>;
+    async fn seqs_of_keys(
+        &self,
+        task: TaskId,
+        keys: &[SmolStr],
+    ) -> StoreResult<Vec<(SmolStr, u64)>>;
     /// Deletes about `rows_max` chunks of tasks that ended before `ended_before`, each task's oldest first. Returns the
     /// number deleted, 0 once none are left.
     async fn purge_streams(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize>;

@@ -5,7 +5,9 @@ use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::channel::batch::PutChunk;
-use muster_protocol::tasks::channel::{ChannelChunk, Closing, Direction, StreamBounds, StreamState, Taken};
+use muster_protocol::tasks::channel::{
+    ChannelChunk, Closing, Direction, StreamBounds, StreamState, Taken,
+};
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::progress::{Checkpoint, Progress};
 
@@ -38,7 +40,11 @@ impl ChannelState {
     #[must_use]
     pub fn is_new_to(&self, agent: AgentId, direction: Direction) -> bool {
         let [input, output] = self.heard_by;
-        let heard_by = if direction == Direction::Input { input } else { output };
+        let heard_by = if direction == Direction::Input {
+            input
+        } else {
+            output
+        };
         heard_by.is_some_and(|heard_by| heard_by != agent)
     }
 }
@@ -76,8 +82,15 @@ impl ChunkRange {
     pub fn behind(self, last: &StoredChunk) -> Self {
         let seq = Some(last.chunk.seq);
         match self {
-            Self::BySeq { nth_max, .. } => Self::BySeq { after: seq, nth_max },
-            Self::Late { than, nth_max, .. } => Self::Late { than, after: seq, nth_max },
+            Self::BySeq { nth_max, .. } => Self::BySeq {
+                after: seq,
+                nth_max,
+            },
+            Self::Late { than, nth_max, .. } => Self::Late {
+                than,
+                after: seq,
+                nth_max,
+            },
             Self::ByArrival { .. } => Self::ByArrival { after: last.nth },
         }
     }

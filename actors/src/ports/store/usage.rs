@@ -40,5 +40,9 @@ pub trait UsageStore: Send + Sync + 'static {
     async fn usage_of_tagged_trees(&self, tag: [u8; 16]) -> StoreResult<Amounts>;
 
     /// The usage of a user's tasks, of an ownerless agent's, or of everybody's. `LimitReached`: the sums are too many.
-    async fn usage_sums(&self, owner: Option<[u8; 16]>, query: UsageQuery) -> StoreResult<Vec<UsageSum>>;
+    async fn usage_sums(
+        &self,
+        owner: Option<[u8; 16]>,
+        query: UsageQuery,
+    ) -> StoreResult<Vec<UsageSum>>;
 }

@@ -25,7 +25,11 @@ pub trait WaitStore: Send + Sync + 'static {
     /// An open retry of one of an ended task's descendants, which a client has started since that descendant's parent ended.
     async fn separately_retried_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
     /// Up to `limit` of the open descendants of all of a conversation's turns.
-    async fn open_children_in(&self, conversation: ConversationId, limit: usize) -> StoreResult<Vec<TaskId>>;
+    async fn open_children_in(
+        &self,
+        conversation: ConversationId,
+        limit: usize,
+    ) -> StoreResult<Vec<TaskId>>;
     async fn message_id_of_turn(&self, task: TaskId) -> StoreResult<Option<String>>;
     /// The folded output of a child whose chunks have expired while its parent could still need it.
     async fn kept_fold(&self, task: TaskId) -> StoreResult<Option<Folded>>;

@@ -88,7 +88,13 @@ pub trait WebhookStore: Send + Sync + 'static {
     ) -> StoreResult<bool>;
     /// Records an attempt and releases the lease. `Conflict`: the lease was lost; the new holder records its own
     /// result.
-    async fn settle_delivery(&self, webhook: WebhookId, lease: u64, settled: Settled) -> StoreResult<()>;
+    async fn settle_delivery(
+        &self,
+        webhook: WebhookId,
+        lease: u64,
+        settled: Settled,
+    ) -> StoreResult<()>;
     /// Recent attempts, newest first.
-    async fn attempts_of(&self, webhook: WebhookId, limit: usize) -> StoreResult<Vec<AttemptEntry>>;
+    async fn attempts_of(&self, webhook: WebhookId, limit: usize)
+    -> StoreResult<Vec<AttemptEntry>>;
 }

@@ -97,7 +97,11 @@ pub trait WorkStore: Send + Sync + 'static {
 
     /// The lowest position of each of `lanes` that has waiting work. With `named`, also returns 0 for providers with
     /// pending tasks.
-    async fn lowest_positions(&self, lanes: Vec<Lane>, named: bool) -> StoreResult<Vec<(Lane, i64)>>;
+    async fn lowest_positions(
+        &self,
+        lanes: Vec<Lane>,
+        named: bool,
+    ) -> StoreResult<Vec<(Lane, i64)>>;
 
     /// A page of the lanes that have waiting work.
     async fn lanes_after(&self, after: Lane, limit: usize) -> StoreResult<Vec<Lane>>;
@@ -127,8 +131,11 @@ pub trait WorkStore: Send + Sync + 'static {
     ) -> StoreResult<HashMap<AgentId, Candidate>>;
 
     /// Filters `agents` to those in the audience.
-    async fn agents_within(&self, audience: QueueAudience, agents: Vec<AgentId>)
-    -> StoreResult<Vec<AgentId>>;
+    async fn agents_within(
+        &self,
+        audience: QueueAudience,
+        agents: Vec<AgentId>,
+    ) -> StoreResult<Vec<AgentId>>;
 
     /// The claims of these agents on tasks that name no provider, each with its capability.
     async fn claims_of(&self, agents: Vec<AgentId>) -> StoreResult<Vec<(TaskId, AgentId, String)>>;

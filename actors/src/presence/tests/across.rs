@@ -11,7 +11,10 @@ use super::*;
 use crate::presence::online::OnlineGuard;
 
 fn shown(n: u64) -> PublicMeta {
-    PublicMeta { fields: Json::of(&serde_json::json!({ "n": n })), facts: Arc::default() }
+    PublicMeta {
+        fields: Json::of(&serde_json::json!({ "n": n })),
+        facts: Arc::default(),
+    }
 }
 
 fn agent(n: u8, status: AgentStatus) -> Agent {
@@ -21,7 +24,12 @@ fn agent(n: u8, status: AgentStatus) -> Agent {
     let registration: Registration = serde_json::from_str(&json).unwrap();
     let now = Timestamp::from_unix_ms(1_000);
     let id = AgentId::new(now, [n; 10]);
-    Agent { status, ..registration.into_agent(id, None, now, &Limits::default()).unwrap() }
+    Agent {
+        status,
+        ..registration
+            .into_agent(id, None, now, &Limits::default())
+            .unwrap()
+    }
 }
 
 fn appear(node: &Node, agent: &Agent) -> OnlineGuard {
@@ -34,8 +42,13 @@ fn what_is_tracked_on_one_node_is_told_on_all_and_once() {
     let early = fleet.nodes[0].presence.track("t", "early", shown(0));
     let mut watchers: Vec<_> = (0..3).map(|n| fleet.watch(n, "t")).collect();
     fleet.settle();
-    let mut tracked: Vec<_> =
-        (0..30).map(|n| fleet.nodes[1].presence.track("t", format!("k{n}"), shown(n))).collect();
+    let mut tracked: Vec<_> = (0..30)
+        .map(|n| {
+            fleet.nodes[1]
+                .presence
+                .track("t", format!("k{n}"), shown(n))
+        })
+        .collect();
     fleet.settle();
     tracked[3].update(&shown(100));
     fleet.settle();
@@ -52,7 +65,9 @@ fn what_is_tracked_on_one_node_is_told_on_all_and_once() {
         assert_eq!((keys.len(), keys["k0"], keys["k3"]), (10, 2, 1), "{keys:?}");
     }
     assert!(
-        watchers.iter().all(|watcher| watcher.held == watchers[0].held),
+        watchers
+            .iter()
+            .all(|watcher| watcher.held == watchers[0].held),
         "the same references everywhere"
     );
     drop(second);
@@ -70,8 +85,13 @@ fn a_join_and_a_leave_are_one_diff_on_another_node() {
     let mut watcher = fleet.watch(1, "t");
     fleet.settle();
     assert_eq!(watcher.sync(), ["presence_state"]);
-    let tracked: Vec<_> =
-        (0..200).map(|n| fleet.nodes[0].presence.track("t", format!("k{n}"), shown(n))).collect();
+    let tracked: Vec<_> = (0..200)
+        .map(|n| {
+            fleet.nodes[0]
+                .presence
+                .track("t", format!("k{n}"), shown(n))
+        })
+        .collect();
     fleet.settle();
     assert_eq!(watcher.sync(), ["presence_diff"]);
     assert_eq!(watcher.held.len(), 200);
@@ -84,10 +104,18 @@ fn a_join_and_a_leave_are_one_diff_on_another_node() {
 #[test]
 fn a_node_that_is_gone_takes_its_entries_in_one_diff_for_each_topic() {
     let mut fleet = Fleet::new(3);
-    let mut watchers: Vec<_> = [(1, "t"), (1, "u"), (2, "t")].map(|(n, topic)| fleet.watch(n, topic)).into();
+    let mut watchers: Vec<_> = [(1, "t"), (1, "u"), (2, "t")]
+        .map(|(n, topic)| fleet.watch(n, topic))
+        .into();
     let stays = fleet.nodes[1].presence.track("t", "stays", shown(0));
-    let track = |n: u64, topic: &str| fleet.nodes[0].presence.track(topic, format!("k{n}"), shown(n));
-    let tracked: Vec<_> = (0..100).flat_map(|n| [track(n, "t"), track(n, "u")]).collect();
+    let track = |n: u64, topic: &str| {
+        fleet.nodes[0]
+            .presence
+            .track(topic, format!("k{n}"), shown(n))
+    };
+    let tracked: Vec<_> = (0..100)
+        .flat_map(|n| [track(n, "t"), track(n, "u")])
+        .collect();
     fleet.settle();
     let held: Vec<_> = watchers
         .iter_mut()
@@ -175,7 +203,9 @@ fn an_event_about_an_agent_is_told_on_all_nodes_after_its_change() {
     fleet.settle();
     watchers.iter_mut().for_each(|watcher| drop(watcher.sync()));
     tracked.update(&shown(1));
-    fleet.nodes[0].presence.tell("t", "k", event::AGENT_UPDATED, Json::empty_object());
+    fleet.nodes[0]
+        .presence
+        .tell("t", "k", event::AGENT_UPDATED, Json::empty_object());
     fleet.settle();
     assert_eq!(watchers[1].sync(), ["presence_diff", event::AGENT_UPDATED]);
     assert_eq!(watchers[0].sync().len(), 2);
@@ -183,7 +213,9 @@ fn an_event_about_an_agent_is_told_on_all_nodes_after_its_change() {
     tracked.update(&shown(2));
     fleet.nodes[0].work();
     assert_eq!(fleet.lose(), 1);
-    fleet.nodes[0].presence.tell("t", "k", event::AGENT_UPDATED, Json::empty_object());
+    fleet.nodes[0]
+        .presence
+        .tell("t", "k", event::AGENT_UPDATED, Json::empty_object());
     fleet.nodes[0].work();
     fleet.deliver();
     fleet.nodes[1].work();
@@ -195,13 +227,21 @@ fn an_event_about_an_agent_is_told_on_all_nodes_after_its_change() {
 
 #[test]
 fn what_waits_is_bounded_and_what_is_dropped_comes_again() {
-    let limits =
-        Limits { presence_inbox_bytes_max: 3_000, presence_piece_bytes_max: 1_000, ..Limits::default() };
+    let limits = Limits {
+        presence_inbox_bytes_max: 3_000,
+        presence_piece_bytes_max: 1_000,
+        ..Limits::default()
+    };
     let mut fleet = Fleet::with(2, limits);
     let mut watcher = fleet.watch(1, "t");
     fleet.settle();
-    let tracked: Vec<_> =
-        (0..100).map(|n| fleet.nodes[0].presence.track("t", format!("k{n}"), shown(n))).collect();
+    let tracked: Vec<_> = (0..100)
+        .map(|n| {
+            fleet.nodes[0]
+                .presence
+                .track("t", format!("k{n}"), shown(n))
+        })
+        .collect();
     fleet.nodes[0].work();
     fleet.deliver();
     assert!(fleet.nodes[1].metric("inbox") > 0);
@@ -213,7 +253,10 @@ fn what_waits_is_bounded_and_what_is_dropped_comes_again() {
     fleet.settle();
     watcher.sync();
     assert_eq!(watcher.held.len(), 100);
-    assert_eq!(fleet.nodes[1].presence.said_bytes.load(Ordering::Relaxed), 0);
+    assert_eq!(
+        fleet.nodes[1].presence.said_bytes.load(Ordering::Relaxed),
+        0
+    );
     drop(tracked);
 }
 
@@ -256,15 +299,33 @@ fn a_topic_sleeps_while_nobody_watches_it() {
 
 #[test]
 fn a_peer_shows_no_more_entries_than_it_may() {
-    let limits = Limits { presence_entries_per_peer_max: 10, ..Limits::default() };
+    let limits = Limits {
+        presence_entries_per_peer_max: 10,
+        ..Limits::default()
+    };
     let mut fleet = Fleet::with(2, limits);
     let mut watcher = fleet.watch(1, "t");
-    let mut tracked: Vec<_> =
-        (0..15).map(|n| fleet.nodes[0].presence.track("t", format!("k{n}"), shown(n))).collect();
+    let mut tracked: Vec<_> = (0..15)
+        .map(|n| {
+            fleet.nodes[0]
+                .presence
+                .track("t", format!("k{n}"), shown(n))
+        })
+        .collect();
     fleet.settle();
     watcher.sync();
-    assert_eq!((watcher.held.len(), fleet.nodes[1].metric("entries")), (10, 5));
-    assert_eq!(fleet.nodes[1].presence.metrics.presence_remote_entries.get(), 10);
+    assert_eq!(
+        (watcher.held.len(), fleet.nodes[1].metric("entries")),
+        (10, 5)
+    );
+    assert_eq!(
+        fleet.nodes[1]
+            .presence
+            .metrics
+            .presence_remote_entries
+            .get(),
+        10
+    );
     tracked.drain(..8);
     fleet.settle();
     fleet.second();
@@ -286,15 +347,23 @@ fn being_online_is_a_matter_of_all_nodes() {
         assert!(node.online.contains(seen.id) && node.online.contains(unpublished.id));
         assert_eq!(node.online.ids(), HashSet::from([seen.id, unpublished.id]));
         let query = |text: &str| Query::parse(text).unwrap();
-        let found =
-            node.online.find(&query(r#"{"capability":"c1"}"#), &Viewer::default(), &HashSet::new(), 10);
+        let found = node.online.find(
+            &query(r#"{"capability":"c1"}"#),
+            &Viewer::default(),
+            &HashSet::new(),
+            10,
+        );
         assert_eq!(
             found.iter().map(|found| found.id).collect::<Vec<_>>(),
             [seen.id],
             "once, if online twice"
         );
         assert_eq!(
-            (found[0].name.as_str(), found[0].did.as_str(), found[0].online),
+            (
+                found[0].name.as_str(),
+                found[0].did.as_str(),
+                found[0].online
+            ),
             ("Agent 1", "did:x:1", true)
         );
         let found = node.online.find(
@@ -305,25 +374,44 @@ fn being_online_is_a_matter_of_all_nodes() {
         );
         assert!(found.is_empty());
         assert!(
-            node.online.find(&query("{}"), &Viewer::default(), &HashSet::from([seen.id]), 10).is_empty(),
+            node.online
+                .find(
+                    &query("{}"),
+                    &Viewer::default(),
+                    &HashSet::from([seen.id]),
+                    10
+                )
+                .is_empty(),
             "nor who is not published"
         );
     }
     assert!(a.online.is_here(unpublished.id) && !b.online.is_here(unpublished.id));
-    assert_eq!(b.presence.metrics.agents_online.get(), 1, "the metric is of this node");
+    assert_eq!(
+        b.presence.metrics.agents_online.get(),
+        1,
+        "the metric is of this node"
+    );
     // The agent leaves this node but is still on another, so it stays online.
     drop(here);
     fleet.settle();
     assert!(a.online.contains(seen.id));
     assert!(a.online.take_gone(0).is_empty());
-    let found = a.online.find(&Query::default(), &Viewer::default(), &HashSet::new(), 10);
+    let found = a
+        .online
+        .find(&Query::default(), &Viewer::default(), &HashSet::new(), 10);
     assert_eq!(found.len(), 1, "found by what the other node says");
     drop(there);
     drop(draft);
     fleet.settle();
     assert!([a, b].iter().all(|node| node.online.ids().is_empty()));
-    assert_eq!(b.online.take_gone(0).into_keys().collect::<Vec<_>>(), [seen.id]);
-    assert_eq!(a.online.take_gone(0).into_keys().collect::<Vec<_>>(), [unpublished.id]);
+    assert_eq!(
+        b.online.take_gone(0).into_keys().collect::<Vec<_>>(),
+        [seen.id]
+    );
+    assert_eq!(
+        a.online.take_gone(0).into_keys().collect::<Vec<_>>(),
+        [unpublished.id]
+    );
 }
 
 #[test]
@@ -336,7 +424,11 @@ fn publishing_an_agent_does_not_take_it_offline_in_between() {
     watcher.sync();
     assert!(watcher.held.is_empty());
     for (status, shown, ms) in [(AgentStatus::Active, 1, 1), (AgentStatus::Inactive, 0, 2)] {
-        let changed = Agent { status, updated_at: draft.updated_at.plus_ms(ms), ..draft.clone() };
+        let changed = Agent {
+            status,
+            updated_at: draft.updated_at.plus_ms(ms),
+            ..draft.clone()
+        };
         fleet.nodes[0].online.refresh(&Arc::new(changed));
         loop {
             let look = || assert!(fleet.nodes[1].online.contains(draft.id));
@@ -355,7 +447,10 @@ fn publishing_an_agent_does_not_take_it_offline_in_between() {
 fn agents_of_a_node_that_is_gone_were_last_seen_by_one_of_the_others() {
     let mut fleet = Fleet::new(3);
     let agents: Vec<_> = (1..6).map(|n| agent(n, AgentStatus::Active)).collect();
-    let appearances: Vec<_> = agents.iter().map(|agent| appear(&fleet.nodes[0], agent)).collect();
+    let appearances: Vec<_> = agents
+        .iter()
+        .map(|agent| appear(&fleet.nodes[0], agent))
+        .collect();
     // One of them is on another node too.
     let other = appear(&fleet.nodes[2], &agents[0]);
     fleet.settle();
@@ -365,7 +460,12 @@ fn agents_of_a_node_that_is_gone_were_last_seen_by_one_of_the_others() {
     let gone_of = |node: &Node| node.online.take_gone(0).into_keys().collect::<HashSet<_>>();
     let noted: Vec<_> = fleet.nodes.iter().map(gone_of).collect();
     assert_eq!(noted, [expected, HashSet::new()]);
-    assert!(fleet.nodes.iter().all(|node| node.online.ids() == HashSet::from([agents[0].id])));
+    assert!(
+        fleet
+            .nodes
+            .iter()
+            .all(|node| node.online.ids() == HashSet::from([agents[0].id]))
+    );
     drop((appearances, gone, other));
 }
 
@@ -377,19 +477,30 @@ fn a_change_made_on_one_node_shows_in_the_metas_of_another() {
     let mut watcher = fleet.watch(0, DISCOVERY);
     fleet.settle();
     watcher.sync();
-    let renamed = Agent { name: "New".into(), updated_at: before.updated_at.plus_ms(5), ..before.clone() };
+    let renamed = Agent {
+        name: "New".into(),
+        updated_at: before.updated_at.plus_ms(5),
+        ..before.clone()
+    };
     let [a, b] = [&fleet.nodes[0].online, &fleet.nodes[1].online];
     a.refresh(&Arc::new(renamed.clone()));
     assert!(!a.changed_elsewhere(before.id), "it has no connection here");
     let changes = b.changes();
     assert!(b.changed_elsewhere(before.id));
-    assert_ne!(b.changes(), changes, "who reads a record meanwhile reads it again");
+    assert_ne!(
+        b.changes(),
+        changes,
+        "who reads a record meanwhile reads it again"
+    );
     b.refresh(&Arc::new(renamed));
     // An older reading comes late.
     b.refresh(&Arc::new(before.clone()));
     fleet.settle();
     assert_eq!(watcher.sync(), ["presence_diff"]);
-    let found = fleet.nodes[0].online.find(&Query::default(), &Viewer::default(), &HashSet::new(), 10);
+    let found =
+        fleet.nodes[0]
+            .online
+            .find(&Query::default(), &Viewer::default(), &HashSet::new(), 10);
     assert_eq!((found.len(), found[0].name.as_str()), (1, "New"));
     drop(appearance);
 }
@@ -419,7 +530,12 @@ fn every_watcher_of_every_node_converges() {
             match roll(&mut dice, 24) {
                 0..=6 => {
                     let key = format!("k{}", which % 9);
-                    tracked.push((n, fleet.nodes[n].presence.track(topic(which), &key, shown(step))));
+                    tracked.push((
+                        n,
+                        fleet.nodes[n]
+                            .presence
+                            .track(topic(which), &key, shown(step)),
+                    ));
                 }
                 7..=8 if !tracked.is_empty() => {
                     let which = which % tracked.len();
@@ -447,7 +563,9 @@ fn every_watcher_of_every_node_converges() {
         }
         for watcher in &mut watchers {
             watcher.sync();
-            let there = tracked.iter().filter(|(_, tracked)| tracked.topic == watcher.watching.topic);
+            let there = tracked
+                .iter()
+                .filter(|(_, tracked)| tracked.topic == watcher.watching.topic);
             let mut keys = BTreeMap::<&str, usize>::new();
             there.for_each(|(_, tracked)| *keys.entry(tracked.key.as_str()).or_default() += 1);
             assert_eq!(watcher.keys(), keys);

@@ -38,7 +38,9 @@ impl Cluster for End {
         let mut wires = self.wires.lock();
         let is_up = wires.up.contains(&(self.me.clone(), to.clone()));
         if is_up {
-            wires.under_way.push_back((self.me.clone(), to.clone(), message.encode().unwrap()));
+            wires
+                .under_way
+                .push_back((self.me.clone(), to.clone(), message.encode().unwrap()));
         }
         is_up
     }
@@ -76,7 +78,11 @@ impl Node {
     }
 
     pub(super) fn metric(&self, what: &'static str) -> u64 {
-        self.presence.metrics.presence_refused.get_or_create(&[("what", what)]).get()
+        self.presence
+            .metrics
+            .presence_refused
+            .get_or_create(&[("what", what)])
+            .get()
     }
 }
 
@@ -93,25 +99,53 @@ impl Fleet {
     }
 
     pub(super) fn with(count: u8, limits: Limits) -> Self {
-        let mut fleet = Self { wires: Arc::default(), nodes: Vec::new(), limits, watchers: 0 };
+        let mut fleet = Self {
+            wires: Arc::default(),
+            nodes: Vec::new(),
+            limits,
+            watchers: 0,
+        };
         (0..count).for_each(|n| fleet.start(n, 1));
         fleet
     }
 
     /// A node starts, and is noticed by all.
     pub(super) fn start(&mut self, n: u8, incarnation: u64) {
-        let me = NodeKey { name: format!("node-{n}").into(), incarnation };
+        let me = NodeKey {
+            name: format!("node-{n}").into(),
+            incarnation,
+        };
         let members = watch::Sender::new(Arc::default());
-        let end = Arc::new(End { me: me.clone(), wires: self.wires.clone(), members });
+        let end = Arc::new(End {
+            me: me.clone(),
+            wires: self.wires.clone(),
+            members,
+        });
         let entropy = u8::try_from(incarnation * 16).unwrap() + n;
-        let environment =
-            Environment::new(Arc::new(Hand::default()), Arc::new(Counted(entropy, AtomicU64::new(0))));
+        let environment = Environment::new(
+            Arc::new(Hand::default()),
+            Arc::new(Counted(entropy, AtomicU64::new(0))),
+        );
         let metrics = Arc::new(Metrics::register(&mut Registry::default()));
-        let presence = Presence::new(environment.clone(), metrics.clone(), end.clone(), &self.limits);
+        let presence = Presence::new(
+            environment.clone(),
+            metrics.clone(),
+            end.clone(),
+            &self.limits,
+        );
         let online = Online::new(presence.clone(), environment, metrics);
-        self.nodes.push(Node { me: me.clone(), end, presence, online });
-        let others: Vec<NodeKey> =
-            self.nodes.iter().map(|node| node.me.clone()).filter(|key| *key != me).collect();
+        self.nodes.push(Node {
+            me: me.clone(),
+            end,
+            presence,
+            online,
+        });
+        let others: Vec<NodeKey> = self
+            .nodes
+            .iter()
+            .map(|node| node.me.clone())
+            .filter(|key| *key != me)
+            .collect();
         others.iter().for_each(|other| self.link(&me, other));
     }
 
@@ -136,18 +170,32 @@ impl Fleet {
                 node.presence.node_down(b.clone());
             }
         }
-        self.wires.lock().under_way.retain(|(from, to, _)| !([a, b].contains(&from) && [a, b].contains(&to)));
+        self.wires
+            .lock()
+            .under_way
+            .retain(|(from, to, _)| !([a, b].contains(&from) && [a, b].contains(&to)));
         self.tell_members();
     }
 
     pub(super) fn tell_members(&self) {
         let wires = self.wires.lock();
         for node in &self.nodes {
-            let of =
-                |key: &NodeKey| Member { key: key.clone(), draining: false, suspect: false, central: true };
-            let ups = wires.up.iter().filter(|(me, _)| *me == node.me).map(|(_, other)| of(other));
+            let of = |key: &NodeKey| Member {
+                key: key.clone(),
+                draining: false,
+                suspect: false,
+                central: true,
+            };
+            let ups = wires
+                .up
+                .iter()
+                .filter(|(me, _)| *me == node.me)
+                .map(|(_, other)| of(other));
             let nodes = ups.chain([of(&node.me)]).collect();
-            node.end.members.send_replace(Arc::new(Members { nodes, isolated: false }));
+            node.end.members.send_replace(Arc::new(Members {
+                nodes,
+                isolated: false,
+            }));
         }
     }
 
@@ -174,7 +222,9 @@ impl Fleet {
         let under_way = std::mem::take(&mut self.wires.lock().under_way);
         let arrives = !under_way.is_empty();
         for (from, to, bytes) in under_way {
-            let Message::Presence(message) = Message::decode(&bytes).unwrap() else { panic!() };
+            let Message::Presence(message) = Message::decode(&bytes).unwrap() else {
+                panic!()
+            };
             if let Some(node) = self.at(&to) {
                 node.presence.node_said(from, message);
             }
@@ -187,7 +237,9 @@ impl Fleet {
     }
 
     pub(super) fn second(&self) {
-        self.nodes.iter().for_each(|node| node.presence.every_second());
+        self.nodes
+            .iter()
+            .for_each(|node| node.presence.every_second());
     }
 
     /// Somebody watches a topic on a node.
@@ -196,10 +248,22 @@ impl Fleet {
         let pipe = Pipe::default();
         pipe.allow(usize::MAX / 2);
         let outlet = outlet(&Arc::new(sink(&pipe, 1 << 20)), self.watchers, "1", None);
-        outlet.open(&muster_protocol::wire::phoenix::Ref::from_text("1"), &Json::empty_object());
-        let watching = self.nodes[n].presence.watch(topic, &outlet, Viewer::default(), View::Full, None);
+        outlet.open(
+            &muster_protocol::wire::phoenix::Ref::from_text("1"),
+            &Json::empty_object(),
+        );
+        let watching =
+            self.nodes[n]
+                .presence
+                .watch(topic, &outlet, Viewer::default(), View::Full, None);
         pipe.taken();
-        Watched { pipe, _outlet: outlet, watching, has_state: false, held: BTreeMap::new() }
+        Watched {
+            pipe,
+            _outlet: outlet,
+            watching,
+            has_state: false,
+            held: BTreeMap::new(),
+        }
     }
 }
 
@@ -210,7 +274,11 @@ impl Entropy for Counted {
     fn fill(&self, buffer: &mut [u8]) {
         let count = self.1.fetch_add(1, Ordering::Relaxed).to_le_bytes();
         // A salt of presence is made of the last bytes.
-        buffer.iter_mut().rev().zip([self.0].into_iter().chain(count)).for_each(|(to, from)| *to = from);
+        buffer
+            .iter_mut()
+            .rev()
+            .zip([self.0].into_iter().chain(count))
+            .for_each(|(to, from)| *to = from);
     }
 }
 
@@ -245,7 +313,11 @@ impl Watched {
                     assert!(self.has_state, "the state comes first");
                     self.join(&payload["joins"]);
                     for (key, phx_ref) in refs(&payload["leaves"]) {
-                        assert_eq!(self.held.remove(&phx_ref), Some(key), "leaves that never came");
+                        assert_eq!(
+                            self.held.remove(&phx_ref),
+                            Some(key),
+                            "leaves that never came"
+                        );
                     }
                 }
                 _ => {}
@@ -264,7 +336,9 @@ impl Watched {
     /// How many metas each key has.
     pub(super) fn keys(&self) -> BTreeMap<&str, usize> {
         let mut keys = BTreeMap::new();
-        self.held.values().for_each(|key| *keys.entry(key.as_str()).or_default() += 1);
+        self.held
+            .values()
+            .for_each(|key| *keys.entry(key.as_str()).or_default() += 1);
         keys
     }
 }
@@ -272,7 +346,13 @@ impl Watched {
 pub(super) fn refs(entries: &serde_json::Value) -> Vec<(String, String)> {
     let entries = entries.as_object().unwrap().iter();
     let metas = entries.flat_map(|(key, entry)| {
-        entry["metas"].as_array().unwrap().iter().map(move |meta| (key.clone(), meta))
+        entry["metas"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(move |meta| (key.clone(), meta))
     });
-    metas.map(|(key, meta)| (key, meta["phx_ref"].as_str().unwrap().to_owned())).collect()
+    metas
+        .map(|(key, meta)| (key, meta["phx_ref"].as_str().unwrap().to_owned()))
+        .collect()
 }

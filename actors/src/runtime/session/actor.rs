@@ -31,17 +31,35 @@ impl<R: Rules> Actor for SessionActor<R> {
     type State = State<R>;
     type Arguments = RegistryGuard<R>;
 
-    async fn pre_start(&self, myself: ActorRef<Wake>, life: RegistryGuard<R>) -> ActorResult<State<R>> {
+    async fn pre_start(
+        &self,
+        myself: ActorRef<Wake>,
+        life: RegistryGuard<R>,
+    ) -> ActorResult<State<R>> {
         life.inbox.attach(myself.clone());
         myself.send_interval(Duration::from_millis(IDLE_MS), || Wake::Tick);
-        Ok(State { life, record: None, is_used: false })
+        Ok(State {
+            life,
+            record: None,
+            is_used: false,
+        })
     }
 
-    async fn handle(&self, myself: ActorRef<Wake>, message: Wake, state: &mut State<R>) -> ActorResult {
+    async fn handle(
+        &self,
+        myself: ActorRef<Wake>,
+        message: Wake,
+        state: &mut State<R>,
+    ) -> ActorResult {
         match message {
             Wake::Work => {
                 state.is_used = true;
-                for PendingCommand { command, reply, span } in state.life.inbox.take() {
+                for PendingCommand {
+                    command,
+                    reply,
+                    span,
+                } in state.life.inbox.take()
+                {
                     reply.send(span.instrument(state.decide(&command)).await);
                 }
             }

@@ -41,14 +41,19 @@ impl Rules for Counting {
         self.0.loads.fetch_add(1, Ordering::Relaxed);
         tokio::task::yield_now().await;
         let found = self.0.records.lock().get(&id).copied();
-        found.map(|(version, count)| (id, version, count)).ok_or(StoreError::NotFound)
+        found
+            .map(|(version, count)| (id, version, count))
+            .ok_or(StoreError::NotFound)
     }
 
     #[allow(clippy::panic, reason = "a crash is what is tested")]
     fn decide(&self, record: &Self::Record, command: &Command, _now: Timestamp) -> Decision<Self> {
         match command {
             Command::Add(number) => Decision::changed(record.2 + number, record.2 + number),
-            Command::Reset => Decision { change: Some(0), answer: Err(ErrorCode::Forbidden.into()) },
+            Command::Reset => Decision {
+                change: Some(0),
+                answer: Err(ErrorCode::Forbidden.into()),
+            },
             Command::Read => Decision::unchanged(record.2),
             Command::Panic => panic!("crash"),
         }
@@ -86,11 +91,23 @@ async fn node(shared: &Arc<Shared>, live_max: usize) -> Arc<Sessions<Counting>> 
     let metrics = Arc::new(Metrics::register(&mut MetricRegistry::default()));
     let sessions = Sessions::new(
         Counting(shared.clone()),
-        muster_protocol::limits::Limit { setting: "live_max", value: live_max },
+        muster_protocol::limits::Limit {
+            setting: "live_max",
+            value: live_max,
+        },
         environment.clone(),
         metrics.clone(),
     );
-    Actor::spawn(None, Supervisor { environment, metrics }, vec![sessions.child()]).await.unwrap();
+    Actor::spawn(
+        None,
+        Supervisor {
+            environment,
+            metrics,
+        },
+        vec![sessions.child()],
+    )
+    .await
+    .unwrap();
     Arc::new(sessions)
 }
 
@@ -137,7 +154,11 @@ async fn what_is_remembered_is_not_believed_when_it_leads_to_no_change() {
     assert_eq!(nodes[0].ask(1, Command::Read).await, Ok(2));
     let loads = shared.loads.load(Ordering::Relaxed);
     assert_eq!(nodes[0].ask(1, Command::Add(1)).await, Ok(3));
-    assert_eq!(shared.loads.load(Ordering::Relaxed), loads, "what was just stored is not read");
+    assert_eq!(
+        shared.loads.load(Ordering::Relaxed),
+        loads,
+        "what was just stored is not read"
+    );
 }
 
 #[tokio::test]
@@ -148,16 +169,29 @@ async fn refusals_crashes_and_a_store_that_is_away_reach_whoever_asked() {
     assert_eq!(code(node.ask(9, Command::Read).await), ErrorCode::NotFound);
     assert_eq!(node.ask(1, Command::Add(5)).await, Ok(5));
     // A refusal can change something too.
-    assert_eq!(code(node.ask(1, Command::Reset).await), ErrorCode::Forbidden);
+    assert_eq!(
+        code(node.ask(1, Command::Reset).await),
+        ErrorCode::Forbidden
+    );
     assert_eq!(node.read(1).await.unwrap().2, 0);
     assert_eq!(code(node.ask(1, Command::Panic).await), ErrorCode::Internal);
     assert_eq!(node.ask(1, Command::Add(5)).await, Ok(5), "it starts anew");
     shared.is_away.store(true, Ordering::Relaxed);
-    assert_eq!(code(node.ask(1, Command::Add(5)).await), ErrorCode::StoreUnavailable);
+    assert_eq!(
+        code(node.ask(1, Command::Add(5)).await),
+        ErrorCode::StoreUnavailable
+    );
     shared.is_away.store(false, Ordering::Relaxed);
-    assert_eq!(node.ask(1, Command::Add(5)).await, Ok(10), "nothing was remembered that was not stored");
+    assert_eq!(
+        node.ask(1, Command::Add(5)).await,
+        Ok(10),
+        "nothing was remembered that was not stored"
+    );
     // Record 9 and record 1 are live.
-    assert_eq!(code(node.ask(2, Command::Read).await), ErrorCode::Overloaded);
+    assert_eq!(
+        code(node.ask(2, Command::Read).await),
+        ErrorCode::Overloaded
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -165,7 +199,13 @@ async fn an_actor_that_has_nothing_to_do_ends_and_what_is_due_is_done() {
     let shared = shared();
     let node = node(&shared, 4).await;
     node.sweep().await.unwrap();
-    assert!(shared.records.lock().values().all(|record| *record == (1, 100)));
+    assert!(
+        shared
+            .records
+            .lock()
+            .values()
+            .all(|record| *record == (1, 100))
+    );
     assert_eq!(node.0.live.lock().len(), 4);
     tokio::time::sleep(std::time::Duration::from_secs(60)).await;
     assert_eq!(node.0.live.lock().len(), 0);

@@ -38,7 +38,13 @@ impl State {
         if keys.is_empty() {
             return HashMap::new();
         }
-        match self.registry.context.store.seqs_of_keys(self.task.id, &keys).await {
+        match self
+            .registry
+            .context
+            .store
+            .seqs_of_keys(self.task.id, &keys)
+            .await
+        {
             Ok(found) => found.into_iter().collect(),
             Err(error) => {
                 // Accepting these chunks could duplicate them, so they are rejected and the producer retries.
@@ -48,7 +54,13 @@ impl State {
         }
     }
 
-    pub(super) fn emit(&mut self, by: AgentId, mut chunk: NewChunk, ack: Ack, known: &HashMap<SmolStr, u64>) {
+    pub(super) fn emit(
+        &mut self,
+        by: AgentId,
+        mut chunk: NewChunk,
+        ack: Ack,
+        known: &HashMap<SmolStr, u64>,
+    ) {
         if self.is_unprepared_for(&chunk) {
             return ack.refuse(&ErrorCode::StoreUnavailable.into());
         }
@@ -62,7 +74,10 @@ impl State {
             claim.resume |= self.resuming == claim.attempt;
             self.resuming = if claim.resume { claim.attempt } else { 0 };
         } else if self.task.is_withheld() {
-            return ack.refuse(&Refusal::wrong_status(ErrorCode::TaskNotActive, self.task.status.as_str()));
+            return ack.refuse(&Refusal::wrong_status(
+                ErrorCode::TaskNotActive,
+                self.task.status.as_str(),
+            ));
         }
         let metrics = &self.registry.context.metrics;
         // Checked earlier, but the task may have been reassigned since.
@@ -83,7 +98,10 @@ impl State {
                 return;
             }
         }
-        match self.check_turn_size(&chunk).and_then(|()| self.task.status.after(TaskAction::Emit)) {
+        match self
+            .check_turn_size(&chunk)
+            .and_then(|()| self.task.status.after(TaskAction::Emit))
+        {
             // Models often begin and end a stream with empty content: acknowledge it without appending.
             Ok(_) if chunk.is_empty() => {
                 self.acknowledge(ack, self.log.last_seq());
@@ -94,21 +112,29 @@ impl State {
                 self.task.status = status;
             }
             Err(refusal) => {
-                metrics.chunks_refused.get_or_create(&[("reason", refusal.code.reason())]).inc();
+                metrics
+                    .chunks_refused
+                    .get_or_create(&[("reason", refusal.code.reason())])
+                    .inc();
                 ack.refuse(&refusal);
                 return;
             }
         }
         metrics.chunks.inc();
         self.take_saved(by, &mut chunk);
-        let chunk = self.log.append(chunk, self.registry.context.environment.now());
+        let chunk = self
+            .log
+            .append(chunk, self.registry.context.environment.now());
         let seq = chunk.seq;
         self.fresh.push(chunk);
         self.acknowledge(ack, seq);
     }
 
     fn take_saved(&mut self, agent: AgentId, chunk: &mut NewChunk) {
-        let Some(part) = chunk.part.as_mut().filter(|part| part.checkpoint.is_some() || part.steps.is_some())
+        let Some(part) = chunk
+            .part
+            .as_mut()
+            .filter(|part| part.checkpoint.is_some() || part.steps.is_some())
         else {
             return;
         };
@@ -116,18 +142,25 @@ impl State {
         // The earliest attempt, since all that is saved must be in time.
         saved.attempt = saved.attempt.or(chunk.claim.map(|claim| claim.attempt));
         saved.checkpoint = part.checkpoint.take().or(saved.checkpoint.take());
-        let (task, log_lines_max) = (self.task.id, self.registry.context.limits.log_lines_per_task_max);
-        saved.steps.extend(part.steps.take().map(|writes| TaskSteps {
-            task,
-            agent,
-            writes: writes.into(),
-            log_lines_max,
-        }));
+        let (task, log_lines_max) = (
+            self.task.id,
+            self.registry.context.limits.log_lines_per_task_max,
+        );
+        saved
+            .steps
+            .extend(part.steps.take().map(|writes| TaskSteps {
+                task,
+                agent,
+                writes: writes.into(),
+                log_lines_max,
+            }));
     }
 
     /// Acknowledges now if `seq` is durable or durability is not required; otherwise after the commit.
     fn acknowledge(&mut self, ack: Ack, seq: u64) {
-        if seq <= self.log.durable_seq() || self.registry.settings.acknowledge == Acknowledge::Memory {
+        if seq <= self.log.durable_seq()
+            || self.registry.settings.acknowledge == Acknowledge::Memory
+        {
             ack.ok(seq);
         } else {
             self.acks.push((seq, ack));
@@ -137,7 +170,10 @@ impl State {
     fn urgency(&self, upto: u64) -> Urgency {
         if !self.shows_what_is_stored() && self.acks.iter().all(|(seq, _)| *seq > upto) {
             Urgency::Unawaited
-        } else if self.appended_at_ms.is_some_and(|at_ms| self.active_at_ms >= at_ms + PACED_GAP_MS) {
+        } else if self
+            .appended_at_ms
+            .is_some_and(|at_ms| self.active_at_ms >= at_ms + PACED_GAP_MS)
+        {
             Urgency::Paced
         } else {
             Urgency::Urgent
@@ -153,10 +189,14 @@ impl State {
         if !self.shows_what_is_stored() {
             self.show_chunks(&fresh);
         }
-        self.registry.analytics.record(Event::Chunks(&self.task, fresh.len() as u64));
+        self.registry
+            .analytics
+            .record(Event::Chunks(&self.task, fresh.len() as u64));
         let now = self.registry.context.environment.now();
         if fresh[0].seq == 1 {
-            self.registry.analytics.record(Event::FirstChunk(&self.task, now));
+            self.registry
+                .analytics
+                .record(Event::FirstChunk(&self.task, now));
         }
         let upto = fresh.last().map_or(0, |chunk| chunk.seq);
         let append = Append {
@@ -168,14 +208,24 @@ impl State {
             urgency: self.urgency(upto),
             now,
         };
-        self.registry.context.quotas.add(self.task.client_owner, append.weight());
+        self.registry
+            .context
+            .quotas
+            .add(self.task.client_owner, append.weight());
         self.appends_pending += 1;
         self.appended_at_ms = Some(self.active_at_ms);
         let first = append.chunks.first().map_or(0, |chunk| chunk.seq);
         // Peers get their acknowledgements later, after the chunks themselves.
-        let of_this = self.acks.extract_if(.., |(seq, ack)| *seq >= first && !ack.is_of_peer()).collect();
+        let of_this = self
+            .acks
+            .extract_if(.., |(seq, ack)| *seq >= first && !ack.is_of_peer())
+            .collect();
         let done = self.when_stored(upto, self.epoch, of_this);
-        self.registry.context.store.append_chunks(append, done).await;
+        self.registry
+            .context
+            .store
+            .append_chunks(append, done)
+            .await;
         self.count_bytes();
     }
 }

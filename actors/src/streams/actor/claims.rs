@@ -30,15 +30,23 @@ impl State {
     pub(super) fn check_claim(&self, by: AgentId, claim: ChunkClaim) -> Result<(), Refusal> {
         self.task.status.after(TaskAction::Emit)?;
         let newest = self.task.queue.as_ref().map_or(0, |record| record.attempt);
-        if (by, claim.attempt, self.task.status) == (self.task.provider, newest, TaskStatus::InProgress) {
+        if (by, claim.attempt, self.task.status)
+            == (self.task.provider, newest, TaskStatus::InProgress)
+        {
             return Ok(());
         }
-        Err(if self.is_outdated { ErrorCode::StoreUnavailable.into() } else { claim_lost(newest) })
+        Err(if self.is_outdated {
+            ErrorCode::StoreUnavailable.into()
+        } else {
+            claim_lost(newest)
+        })
     }
 
     /// Whether to reload the task: a chunk may arrive before the notification of its claim.
     pub(super) fn doubts(&self, command: &Command) -> bool {
-        let (Command::Emit { by, chunk, .. }, Role::Owner(_)) = (command, &self.role) else { return false };
+        let (Command::Emit { by, chunk, .. }, Role::Owner(_)) = (command, &self.role) else {
+            return false;
+        };
         chunk.claim.is_some_and(|claim| {
             claim == ChunkClaim::CATCH_UP
                 || !(claim.is_last && claim.resume) && self.check_claim(*by, claim).is_err()
@@ -57,7 +65,13 @@ impl State {
             let is_silent = claim.attempt > self.log.attempt();
             if !claim.resume && !may_resume && is_silent && summary.keep_seq < summary.last_seq {
                 let part = Some(ChunkPart::plain(Json::of(&Part::new(PartKind::Step))));
-                self.fresh.push(self.log.append(NewChunk { part, ..NewChunk::empty().under(claim) }, now));
+                self.fresh.push(self.log.append(
+                    NewChunk {
+                        part,
+                        ..NewChunk::empty().under(claim)
+                    },
+                    now,
+                ));
             }
             self.fresh.extend(self.log.append_rest(now));
         }
@@ -110,7 +124,13 @@ impl State {
 
     /// Forgets the chunks and the result that are in memory, and takes what the store still has.
     pub(super) async fn erased(&mut self, myself: &ActorRef<Wake>) {
-        match self.registry.context.store.stream_head(self.task.id, 0, 0).await {
+        match self
+            .registry
+            .context
+            .store
+            .stream_head(self.task.id, 0, 0)
+            .await
+        {
             Ok(head) => {
                 self.read_again().await;
                 self.log = StreamLog::default();
@@ -122,16 +142,30 @@ impl State {
     }
 
     async fn take_record(&mut self) -> StoreResult<()> {
-        let task = self.registry.context.store.task_without_input(self.task.id).await?;
+        let task = self
+            .registry
+            .context
+            .store
+            .task_without_input(self.task.id)
+            .await?;
         let is_news = task.updated_at != self.task.updated_at;
         if task.status.is_final() {
             let (chunks_max, bytes_max) = self.registry.head_bounds();
-            let head = self.registry.context.store.stream_head(task.id, chunks_max, bytes_max).await?;
+            let head = self
+                .registry
+                .context
+                .store
+                .stream_head(task.id, chunks_max, bytes_max)
+                .await?;
             // In-flight appends are either in `head` or arrived after the task ended.
             self.log.truncate(self.log.durable_seq());
             let too_late = Refusal::wrong_status(ErrorCode::TaskNotActive, task.status.as_str());
             for (seq, ack) in self.acks.drain(..) {
-                if seq <= head.last_seq { ack.ok(seq) } else { ack.refuse(&too_late) }
+                if seq <= head.last_seq {
+                    ack.ok(seq)
+                } else {
+                    ack.refuse(&too_late)
+                }
             }
             self.end_read(head);
         } else {

@@ -51,15 +51,19 @@ impl State {
     }
 
     fn fan_out(&mut self, fresh: &[Chunk]) {
-        let Some(first) = fresh.first().filter(|_| !self.readers.is_empty()).map(|chunk| chunk.seq) else {
+        let Some(first) = fresh
+            .first()
+            .filter(|_| !self.readers.is_empty())
+            .map(|chunk| chunk.seq)
+        else {
             return;
         };
         let bytes: usize = fresh.iter().map(Chunk::weight).sum();
         // A restart differs between readers of parts and others, and a lost chunk is sent to nobody.
         let is_one_burst = bytes <= self.registry.context.limits.stream_read_bytes_max
-            && fresh
-                .iter()
-                .all(|chunk| Header::of(&chunk.body).restart.is_none() && !Chunk::is_lost(&chunk.body));
+            && fresh.iter().all(|chunk| {
+                Header::of(&chunk.body).restart.is_none() && !Chunk::is_lost(&chunk.body)
+            });
         let events = events_of(fresh.iter().map(|chunk| (chunk.seq, &chunk.body)), false);
         let topic = task_stream_topic(self.task.id);
         let mut burst = Burst::new(&topic, events);
@@ -74,7 +78,10 @@ impl State {
                 slow.push(reader.outlet_id());
                 return true;
             }
-            match reader.outlet.write(Class::Stream, &[burst.pushes(&reader.outlet)]) {
+            match reader
+                .outlet
+                .write(Class::Stream, &[burst.pushes(&reader.outlet)])
+            {
                 Outcome::Taken => {
                     reader.cursor += fresh.len() as u64;
                     delivered += fresh.len() as u64;
@@ -111,7 +118,11 @@ impl State {
         }
         let response = Joined {
             seq: self.newest_readable(),
-            first_seq: if cursor < self.shown_seq { cursor + 1 } else { 0 },
+            first_seq: if cursor < self.shown_seq {
+                cursor + 1
+            } else {
+                0
+            },
             status: self.task.status.as_str(),
             truncated,
         };
@@ -133,8 +144,13 @@ impl State {
         match after {
             // A plain join gets what is in memory, without the chunks that wait to be trimmed.
             None => {
-                let trimmed = self.shown_seq.saturating_sub(self.retain().chunks_max as u64);
-                let cursor = (self.log.first_in_memory() - 1).max(trimmed).max(oldest).min(self.shown_seq);
+                let trimmed = self
+                    .shown_seq
+                    .saturating_sub(self.retain().chunks_max as u64);
+                let cursor = (self.log.first_in_memory() - 1)
+                    .max(trimmed)
+                    .max(oldest)
+                    .min(self.shown_seq);
                 (cursor, cursor > 0)
             }
             // On a single node, a reader ahead of the log saw unacknowledged chunks. They are retried under the same
@@ -144,7 +160,11 @@ impl State {
     }
 
     fn newest_readable(&self) -> u64 {
-        if self.stored_from > self.shown_seq { 0 } else { self.shown_seq }
+        if self.stored_from > self.shown_seq {
+            0
+        } else {
+            self.shown_seq
+        }
     }
 
     pub(super) fn detach(&mut self, id: OutletId) {
@@ -164,7 +184,9 @@ impl State {
 
     /// Sends to a reader until it has caught up or its connection is full.
     pub(super) fn advance(&mut self, id: OutletId) {
-        let Some(reader) = self.readers.get_mut(id) else { return };
+        let Some(reader) = self.readers.get_mut(id) else {
+            return;
+        };
         if reader.mode == Mode::WaitsForStore {
             return;
         }
@@ -174,21 +196,36 @@ impl State {
             let read = match self.log.read(reader.cursor, self.shown_seq, bytes_max) {
                 // The kept text may have left memory.
                 Read::Chunks(chunks) if !reader.reads_parts && chunks.iter().any(keeps_text) => {
-                    Read::Stored { upto: self.shown_seq }
+                    Read::Stored {
+                        upto: self.shown_seq,
+                    }
                 }
                 read => read,
             };
             let outcome = match read {
                 _ if reader.must_start_over => reader.send_start_over(),
                 Read::Chunks(chunks) => {
-                    let chunks: Vec<_> = chunks.iter().map(|chunk| (chunk.seq, chunk.body.clone())).collect();
-                    self.registry.context.metrics.chunks_delivered.inc_by(chunks.len() as u64);
+                    let chunks: Vec<_> = chunks
+                        .iter()
+                        .map(|chunk| (chunk.seq, chunk.body.clone()))
+                        .collect();
+                    self.registry
+                        .context
+                        .metrics
+                        .chunks_delivered
+                        .inc_by(chunks.len() as u64);
                     reader.send_chunks(&chunks)
                 }
                 Read::Stored { upto } => {
                     reader.mode = Mode::WaitsForStore;
                     let after = reader.cursor.max(self.stored_from - 1);
-                    self.registry.clone().fetch(self.handle.clone(), id, after, upto, reader.reads_parts);
+                    self.registry.clone().fetch(
+                        self.handle.clone(),
+                        id,
+                        after,
+                        upto,
+                        reader.reads_parts,
+                    );
                     return;
                 }
                 Read::End => match &self.ending {
@@ -226,7 +263,9 @@ impl State {
     }
 
     pub(super) fn fetched(&mut self, id: OutletId, fetched: Result<Vec<(u64, Json)>, StoreError>) {
-        let Some(reader) = self.readers.get_mut(id) else { return };
+        let Some(reader) = self.readers.get_mut(id) else {
+            return;
+        };
         let chunks = match fetched {
             Ok(chunks) => chunks,
             Err(error) => {
@@ -242,7 +281,11 @@ impl State {
             reader.cursor = (self.log.first_in_memory() - 1).max(reader.cursor + 1);
             self.stored_from = self.log.first_in_memory();
         } else {
-            self.registry.context.metrics.chunks_delivered.inc_by(chunks.len() as u64);
+            self.registry
+                .context
+                .metrics
+                .chunks_delivered
+                .inc_by(chunks.len() as u64);
             match reader.send_chunks(&chunks) {
                 Outcome::Taken => {}
                 Outcome::Full => {
@@ -275,15 +318,28 @@ impl State {
         };
         match self.log.read(cursor, last_seq, bytes_max) {
             Read::Chunks(chunks) => {
-                reading.chunks = chunks.iter().map(|chunk| (chunk.seq, chunk.body.clone())).collect();
-                let is_last = reading.chunks.last().is_some_and(|(seq, _)| *seq == last_seq);
+                reading.chunks = chunks
+                    .iter()
+                    .map(|chunk| (chunk.seq, chunk.body.clone()))
+                    .collect();
+                let is_last = reading
+                    .chunks
+                    .last()
+                    .is_some_and(|(seq, _)| *seq == last_seq);
                 reading.ending = self.ending.clone().filter(|_| is_last);
             }
             Read::End => reading.ending = self.ending.clone(),
             Read::Stored { upto } => {
                 // The ending applies only if this read reaches the last chunk.
                 reading.ending = self.ending.clone();
-                self.registry.clone().read_stored(self.task.id, cursor, upto, bytes_max, reading, reply);
+                self.registry.clone().read_stored(
+                    self.task.id,
+                    cursor,
+                    upto,
+                    bytes_max,
+                    reading,
+                    reply,
+                );
                 return;
             }
         }

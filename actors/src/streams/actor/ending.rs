@@ -26,7 +26,9 @@ impl State {
         reply: oneshot::Sender<Result<Task, Refusal>>,
     ) {
         if matches!(self.role, Role::Owner(_)) {
-            let done = self.finish(myself, ending.clone(), again, by, provider).await;
+            let done = self
+                .finish(myself, ending.clone(), again, by, provider)
+                .await;
             // If this node was fenced off meanwhile, forward the request to the new owner instead.
             if matches!(self.role, Role::Owner(_)) {
                 let _caller_gone = reply.send(done);
@@ -71,7 +73,10 @@ impl State {
             return Err(ErrorCode::NotFound.into());
         }
         self.task.status.after(ending.action())?;
-        if let Some(rest) = self.log.append_rest(self.registry.context.environment.now()) {
+        if let Some(rest) = self
+            .log
+            .append_rest(self.registry.context.environment.now())
+        {
             self.fresh.push(rest);
             self.send_out().await;
         }
@@ -107,14 +112,23 @@ impl State {
         }
         self.task.status.after(TaskAction::Reassign)?;
         let now = self.registry.context.environment.now();
-        let reassign = Reassign { task: self.task.id, epoch: self.epoch, provider, by, now };
+        let reassign = Reassign {
+            task: self.task.id,
+            epoch: self.epoch,
+            provider,
+            by,
+            now,
+        };
         let reassigned = self.registry.context.store.reassign_task(reassign).await;
         let former = self.task.provider;
         self.task = reassigned.map_err(|error| self.refused_by_store(myself, error))?;
         // Published here, where concurrent reassignments are serialised and the previous provider is known.
         if former != self.task.provider {
             let told = task_payload(&self.task, Side::Provider);
-            self.registry.context.pubsub.publish(&agent_topic(former), event::TASK_CANCELLED, told);
+            self.registry
+                .context
+                .pubsub
+                .publish(&agent_topic(former), event::TASK_CANCELLED, told);
         }
         self.tell_changed();
         self.parties_changed();

@@ -119,7 +119,9 @@ impl State {
         let now_ms = self.registry.context.environment.monotonic_ms();
         let wanted = self.owner_wanted(now_ms);
         let me = self.registry.context.cluster.me().clone();
-        let Role::Follower(following) = &mut self.role else { return };
+        let Role::Follower(following) = &mut self.role else {
+            return;
+        };
         if following.phase == Phase::Claiming {
             // Wait for the pending claim: two claims could commit out of order and fence off this node.
             return;
@@ -132,7 +134,9 @@ impl State {
         match wanted {
             Some(owner) if owner == me => {
                 following.enter(Phase::Claiming, now_ms);
-                self.registry.clone().claim(self.handle.clone(), follow, is_released);
+                self.registry
+                    .clone()
+                    .claim(self.handle.clone(), follow, is_released);
             }
             Some(owner) => {
                 following.enter(Phase::Asked(owner.clone()), now_ms);
@@ -148,7 +152,12 @@ impl State {
     /// Like [`Self::settle`], but stops the actor if the stream is unused here: a claim would take it from an owner
     /// that may be merely partitioned and still have clients. Returns whether the actor stopped.
     fn settle_if_used(&mut self, myself: &ActorRef<Wake>) -> bool {
-        let idle_ms = self.registry.context.environment.monotonic_ms().saturating_sub(self.active_at_ms);
+        let idle_ms = self
+            .registry
+            .context
+            .environment
+            .monotonic_ms()
+            .saturating_sub(self.active_at_ms);
         let has_ended = idle_ms >= UNUSED_MS && self.end_if_unused(myself);
         if !has_ended {
             self.settle(myself);
@@ -161,7 +170,11 @@ impl State {
         self.tell(
             owner,
             follow,
-            StreamPeerMessage::Follow { after: self.log.last_seq(), epoch: self.epoch, chunks },
+            StreamPeerMessage::Follow {
+                after: self.log.last_seq(),
+                epoch: self.epoch,
+                chunks,
+            },
         )
     }
 
@@ -216,9 +229,14 @@ impl State {
     pub(super) fn gone(&mut self, myself: &ActorRef<Wake>, node: &NodeKey) {
         if self.ending.is_some() {
             // The news of its erasure may have been lost.
-            let has_conversation =
-                self.task.queue.as_ref().is_some_and(|record| record.links.conversation.is_some());
-            self.registry.clone().check_erasure(self.handle.clone(), has_conversation);
+            let has_conversation = self
+                .task
+                .queue
+                .as_ref()
+                .is_some_and(|record| record.links.conversation.is_some());
+            self.registry
+                .clone()
+                .check_erasure(self.handle.clone(), has_conversation);
         }
         match &mut self.role {
             Role::Owner(owning) => {
@@ -249,7 +267,9 @@ impl State {
     /// Retries finding an owner, and rejects requests that have waited too long for one.
     pub(super) fn check_owner_timeouts(&mut self, myself: &ActorRef<Wake>) {
         let now_ms = self.registry.context.environment.monotonic_ms();
-        let Role::Follower(following) = &self.role else { return };
+        let Role::Follower(following) = &self.role else {
+            return;
+        };
         if following.is_settled() {
             return;
         }
@@ -306,7 +326,8 @@ impl State {
             },
             Role::Follower(following) => match command {
                 Command::Attach { .. } | Command::Read { .. } => {
-                    let is_behind = following.awaits_record || self.log.last_seq() < following.caught_up_at;
+                    let is_behind =
+                        following.awaits_record || self.log.last_seq() < following.caught_up_at;
                     if following.is_settled() && following.wants_chunks && !is_behind {
                         return Some(command);
                     }
@@ -346,7 +367,9 @@ impl State {
         what: StreamPeerMessage,
     ) {
         let now_ms = self.registry.context.environment.monotonic_ms();
-        let Role::Follower(following) = &mut self.role else { return };
+        let Role::Follower(following) = &mut self.role else {
+            return;
+        };
         match what {
             StreamPeerMessage::Release => {
                 let _gone = self.tell(node, follow, StreamPeerMessage::Released);
@@ -357,7 +380,10 @@ impl State {
                 return self.read_producer_node();
             }
             StreamPeerMessage::Unfollow | StreamPeerMessage::Released => return,
-            StreamPeerMessage::Moved { producer_node, epoch } => {
+            StreamPeerMessage::Moved {
+                producer_node,
+                epoch,
+            } => {
                 return self.moved(myself, producer_node, epoch);
             }
             StreamPeerMessage::Following { .. }
@@ -371,7 +397,13 @@ impl State {
             }
         }
         match what {
-            StreamPeerMessage::Following { epoch, first_seq, from, last_seq, updated_at } => {
+            StreamPeerMessage::Following {
+                epoch,
+                first_seq,
+                from,
+                last_seq,
+                updated_at,
+            } => {
                 if epoch < self.epoch && epoch != 0 {
                     // A stale owner. The follow request has already given it the newer epoch.
                     self.look_again(myself, now_ms);
@@ -418,10 +450,12 @@ impl State {
             fresh.push(chunk);
         }
         if let Role::Follower(following) = &self.role {
-            self.run_held_again |= !self.held.is_empty() && self.log.last_seq() >= following.caught_up_at;
+            self.run_held_again |=
+                !self.held.is_empty() && self.log.last_seq() >= following.caught_up_at;
         }
         if !fresh.is_empty() {
-            if let (Ok(status), None) = (self.task.status.after(TaskAction::Emit), &self.task.queue) {
+            if let (Ok(status), None) = (self.task.status.after(TaskAction::Emit), &self.task.queue)
+            {
                 self.task.status = status;
             }
             self.show_chunks(&fresh);
@@ -472,10 +506,13 @@ impl State {
 
     /// Repeats the follow request, in case the owner dropped this follower unnoticed.
     pub(super) fn remind_owner(&mut self, myself: &ActorRef<Wake>) {
-        let Role::Follower(following) = &self.role else { return };
+        let Role::Follower(following) = &self.role else {
+            return;
+        };
         match &following.phase {
             Phase::Settled(owner) => {
-                let _gone = self.ask_to_follow(owner.clone(), following.follow, following.wants_chunks);
+                let _gone =
+                    self.ask_to_follow(owner.clone(), following.follow, following.wants_chunks);
             }
             _ => self.wake_in(myself, LOOK_AGAIN_MS),
         }

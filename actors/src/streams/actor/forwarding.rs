@@ -36,9 +36,18 @@ impl State {
         // client's key, which never contains a control character.
         let key = || {
             let me = registry.context.cluster.me();
-            format!("\u{1}{}/{:x}/{:x}", me.name, me.incarnation, registry.next_number()).into()
+            format!(
+                "\u{1}{}/{:x}/{:x}",
+                me.name,
+                me.incarnation,
+                registry.next_number()
+            )
+            .into()
         };
-        let request = Request::Emit { by, chunk: WireNewChunk::new(chunk, key) };
+        let request = Request::Emit {
+            by,
+            chunk: WireNewChunk::new(chunk, key),
+        };
         self.forward(request, To::Ack(ack));
     }
 
@@ -62,14 +71,21 @@ impl State {
     }
 
     fn forward(&mut self, request: Request, to: To) {
-        let Role::Follower(following) = &mut self.role else { return };
+        let Role::Follower(following) = &mut self.role else {
+            return;
+        };
         if following.requests.len() >= INBOX_COMMANDS_MAX {
             to.refuse(&ErrorCode::Overloaded.into());
             return;
         }
         let number = following.next_number;
         following.next_number += 1;
-        following.requests.push_back(Waiting { number, request, sent: false, to });
+        following.requests.push_back(Waiting {
+            number,
+            request,
+            sent: false,
+            to,
+        });
         self.send_requests(false);
     }
 
@@ -77,18 +93,35 @@ impl State {
     pub(super) fn send_requests(&mut self, all: bool) {
         let task = self.task.id;
         let cluster = self.registry.context.cluster.clone();
-        let Role::Follower(following) = &mut self.role else { return };
-        let Phase::Settled(owner) = &following.phase else { return };
-        let peer = Peer { cluster, node: owner.clone(), task, follow: following.follow };
+        let Role::Follower(following) = &mut self.role else {
+            return;
+        };
+        let Phase::Settled(owner) = &following.phase else {
+            return;
+        };
+        let peer = Peer {
+            cluster,
+            node: owner.clone(),
+            task,
+            follow: following.follow,
+        };
         let first = if all {
             0
         } else {
-            following.requests.iter().rposition(|waiting| waiting.sent).map_or(0, |last| last + 1)
+            following
+                .requests
+                .iter()
+                .rposition(|waiting| waiting.sent)
+                .map_or(0, |last| last + 1)
         };
         for waiting in following.requests.range_mut(first..) {
             let again = std::mem::replace(&mut waiting.sent, true);
             let (number, request) = (waiting.number, waiting.request.clone());
-            if !peer.tell(StreamPeerMessage::Request { number, again, request }) {
+            if !peer.tell(StreamPeerMessage::Request {
+                number,
+                again,
+                request,
+            }) {
                 // The session is down; requests are resent once it is restored.
                 break;
             }
@@ -96,13 +129,20 @@ impl State {
     }
 
     pub(super) fn take_answers(&mut self, answers: Vec<(u64, Answer)>) {
-        let Role::Follower(following) = &mut self.role else { return };
+        let Role::Follower(following) = &mut self.role else {
+            return;
+        };
         let mut batch = AckBatch::default();
         for (number, answer) in answers {
-            let Ok(place) = following.requests.binary_search_by_key(&number, |waiting| waiting.number) else {
+            let Ok(place) = following
+                .requests
+                .binary_search_by_key(&number, |waiting| waiting.number)
+            else {
                 continue;
             };
-            let Some(waiting) = following.requests.remove(place) else { continue };
+            let Some(waiting) = following.requests.remove(place) else {
+                continue;
+            };
             match (answer, waiting.to) {
                 (Answer::Seq(seq), To::Ack(ack)) => batch.ok(ack, seq),
                 (Answer::Done, To::Caller(reply)) => {
@@ -135,15 +175,32 @@ impl Waiting {
     pub fn into_command(self) -> Option<Command> {
         let again = self.sent;
         match (self.request, self.to) {
-            (Request::Emit { by, chunk }, To::Ack(ack)) => {
-                Some(Command::Emit { by, chunk: chunk.into_chunk(), ack })
-            }
-            (Request::Finish { status, document, by, provider }, To::Caller(reply)) => {
-                Some(Command::Finish { ending: Ending { status, document }, by, provider, again, reply })
-            }
-            (Request::Reassign { provider, by }, To::Caller(reply)) => {
-                Some(Command::Reassign { provider, by, again, reply })
-            }
+            (Request::Emit { by, chunk }, To::Ack(ack)) => Some(Command::Emit {
+                by,
+                chunk: chunk.into_chunk(),
+                ack,
+            }),
+            (
+                Request::Finish {
+                    status,
+                    document,
+                    by,
+                    provider,
+                },
+                To::Caller(reply),
+            ) => Some(Command::Finish {
+                ending: Ending { status, document },
+                by,
+                provider,
+                again,
+                reply,
+            }),
+            (Request::Reassign { provider, by }, To::Caller(reply)) => Some(Command::Reassign {
+                provider,
+                by,
+                again,
+                reply,
+            }),
             // Not expected: `Emit` always has an `Ack`, and the other requests a `Caller`.
             (_, to) => {
                 to.refuse(&ErrorCode::Internal.into());

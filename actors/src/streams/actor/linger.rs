@@ -103,7 +103,10 @@ mod tests {
         gathering.took(1);
         assert!(!gathering.applies(READERS_MIN));
         gathering.took(2);
-        assert_eq!([READERS_MIN - 1, READERS_MIN].map(|readers| gathering.applies(readers)), [false, true]);
+        assert_eq!(
+            [READERS_MIN - 1, READERS_MIN].map(|readers| gathering.applies(readers)),
+            [false, true]
+        );
     }
 
     #[test]

@@ -35,7 +35,10 @@ pub(super) struct Producer {
 
 impl Producer {
     pub fn at(node: Option<SmolStr>) -> Self {
-        Self { node, ..Self::default() }
+        Self {
+            node,
+            ..Self::default()
+        }
     }
 
     pub fn count(&mut self, command: &Command, epoch: u64) {
@@ -45,14 +48,18 @@ impl Producer {
             Command::Emit { chunk, .. } if !is_flush(chunk.claim) => self.streak = None,
             Command::Peer {
                 node,
-                what: StreamPeerMessage::Request { request: Request::Emit { chunk, .. }, .. },
+                what:
+                    StreamPeerMessage::Request {
+                        request: Request::Emit { chunk, .. },
+                        ..
+                    },
                 ..
             } if !is_flush(chunk.claim) => {
                 let before = self.streak.take().filter(|(last, _)| last == node);
                 self.is_move_due &= before.is_some();
                 let count: u64 = before.map_or(1, |(_, count)| count + 1);
-                self.is_move_due |=
-                    count == FIRST_MOVE_AFTER && !has_moved || count.is_multiple_of(MOVE_AGAIN_AFTER);
+                self.is_move_due |= count == FIRST_MOVE_AFTER && !has_moved
+                    || count.is_multiple_of(MOVE_AGAIN_AFTER);
                 self.streak = Some((node.clone(), count));
             }
             _ => {}
@@ -61,7 +68,10 @@ impl Producer {
 
     pub fn take_due_move(&mut self) -> Option<NodeKey> {
         let is_due = std::mem::take(&mut self.is_move_due);
-        self.streak.as_ref().filter(|_| is_due).map(|(node, _)| node.clone())
+        self.streak
+            .as_ref()
+            .filter(|_| is_due)
+            .map(|(node, _)| node.clone())
     }
 }
 
@@ -75,11 +85,19 @@ impl State {
             // An attempt's wish to resume is only in memory until it has written a chunk.
             && self.resuming <= self.log.attempt()
             && owner_with_producer(self.task.id, Some(&name), &self.registry.members.borrow().nodes) == Some(&node);
-        let Role::Owner(owning) = &mut self.role else { return };
+        let Role::Owner(owning) = &mut self.role else {
+            return;
+        };
         if !may_move || owning.leaving {
             return;
         }
-        match self.registry.context.store.set_producer_node(self.task.id, self.epoch, name.clone()).await {
+        match self
+            .registry
+            .context
+            .store
+            .set_producer_node(self.task.id, self.epoch, name.clone())
+            .await
+        {
             Ok(true) => {
                 owning.leaving = true;
                 owning.successor = Some(node);
@@ -107,12 +125,23 @@ impl State {
             return;
         }
         self.producer.next_read_ms = u64::MAX;
-        let (registry, handle, known) =
-            (self.registry.clone(), self.handle.clone(), self.producer.node.clone());
+        let (registry, handle, known) = (
+            self.registry.clone(),
+            self.handle.clone(),
+            self.producer.node.clone(),
+        );
         span::spawn(async move {
             let _place = registry.verifying.acquire().await;
-            let stored = registry.context.store.producer_node(handle.task).await.ok().flatten();
-            let _stream_gone = handle.inbox.push_always(Command::ProducerRead { known, stored });
+            let stored = registry
+                .context
+                .store
+                .producer_node(handle.task)
+                .await
+                .ok()
+                .flatten();
+            let _stream_gone = handle
+                .inbox
+                .push_always(Command::ProducerRead { known, stored });
         });
     }
 
@@ -124,7 +153,8 @@ impl State {
         known: Option<&SmolStr>,
         stored: Option<SmolStr>,
     ) {
-        self.producer.next_read_ms = self.registry.context.environment.monotonic_ms() + READ_EVERY_MS;
+        self.producer.next_read_ms =
+            self.registry.context.environment.monotonic_ms() + READ_EVERY_MS;
         if stored.is_some() && stored.as_ref() != known && self.producer.node.as_ref() == known {
             self.producer.node = stored;
             self.favoured = None;

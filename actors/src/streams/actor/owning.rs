@@ -13,7 +13,9 @@ use std::sync::atomic::Ordering;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::node_key::NodeKey;
-use muster_protocol::cluster::stream::{Answer, Request, StreamPeerMessage, WireChunk, WireRefusal};
+use muster_protocol::cluster::stream::{
+    Answer, Request, StreamPeerMessage, WireChunk, WireRefusal,
+};
 use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::streams::log::Read;
 use muster_protocol::tasks::record::{Ending, Task};
@@ -50,7 +52,9 @@ const CATCH_UP_BYTES: usize = 48 * 1024;
 impl Owning {
     /// Whether `follow` is the node's current follow attempt.
     fn has(&self, node: &NodeKey, follow: u64) -> bool {
-        self.followers.get(node).is_some_and(|known| known.follow == follow)
+        self.followers
+            .get(node)
+            .is_some_and(|known| known.follow == follow)
     }
 
     pub fn is_followed(&self) -> bool {
@@ -88,12 +92,16 @@ impl State {
                     owning.followers.remove(&node);
                 }
             }
-            StreamPeerMessage::Follow { epoch, .. } if epoch > self.epoch && self.ending.is_none() => {
+            StreamPeerMessage::Follow { epoch, .. }
+                if epoch > self.epoch && self.ending.is_none() =>
+            {
                 // The peer knows a newer epoch, so this owner is stale.
                 self.tell(node, follow, StreamPeerMessage::NotOwner);
                 self.lose(myself);
             }
-            StreamPeerMessage::Follow { .. } | StreamPeerMessage::Request { .. } if owning.leaving => {
+            StreamPeerMessage::Follow { .. } | StreamPeerMessage::Request { .. }
+                if owning.leaving =>
+            {
                 self.tell(node, follow, StreamPeerMessage::NotOwner);
             }
             // A repeat of the current follow request.
@@ -103,10 +111,16 @@ impl State {
                     .get(&node)
                     .is_some_and(|known| known.follow == follow && known.chunks == chunks) => {}
             StreamPeerMessage::Follow { after, chunks, .. } => {
-                owning.followers.insert(node.clone(), Follower { follow, chunks });
+                owning
+                    .followers
+                    .insert(node.clone(), Follower { follow, chunks });
                 self.show_where_it_stands(node, follow, after, chunks);
             }
-            StreamPeerMessage::Request { number, again, request } => {
+            StreamPeerMessage::Request {
+                number,
+                again,
+                request,
+            } => {
                 if owning.has(&node, follow) {
                     let peer = self.peer(node, follow);
                     self.do_request(myself, peer, number, again, request).await;
@@ -146,7 +160,13 @@ impl State {
         let last_seq = self.shown_seq;
         let mut from = after.max(self.log.first_in_memory() - 1).min(last_seq);
         let (epoch, first_seq, updated_at) = (self.epoch, self.stored_from, self.task.updated_at);
-        peer.tell(StreamPeerMessage::Following { epoch, first_seq, from, last_seq, updated_at });
+        peer.tell(StreamPeerMessage::Following {
+            epoch,
+            first_seq,
+            from,
+            last_seq,
+            updated_at,
+        });
         if !chunks {
             return;
         }
@@ -161,20 +181,32 @@ impl State {
 
     /// Sends new chunks to the nodes that want them.
     pub(super) fn tell_followers(&mut self, fresh: &[Chunk]) {
-        let Role::Owner(owning) = &self.role else { return };
-        for (node, follower) in owning.followers.iter().filter(|(_, follower)| follower.chunks) {
+        let Role::Owner(owning) = &self.role else {
+            return;
+        };
+        for (node, follower) in owning
+            .followers
+            .iter()
+            .filter(|(_, follower)| follower.chunks)
+        {
             // Large parts travel alone, since a message between nodes holds only one of the largest.
             for some in fresh.chunk_by(|one, next| one.weight() + next.weight() <= CATCH_UP_BYTES) {
                 let chunks = some.iter().cloned().map(WireChunk::from).collect();
                 // An unreachable node follows again when it returns.
-                let _gone = self.tell(node.clone(), follower.follow, StreamPeerMessage::Chunks { chunks });
+                let _gone = self.tell(
+                    node.clone(),
+                    follower.follow,
+                    StreamPeerMessage::Chunks { chunks },
+                );
             }
         }
     }
 
     /// Notifies followers that the task's record has changed.
     pub(super) fn tell_changed(&self) {
-        let Role::Owner(owning) = &self.role else { return };
+        let Role::Owner(owning) = &self.role else {
+            return;
+        };
         for (node, follower) in &owning.followers {
             let _gone = self.tell(node.clone(), follower.follow, StreamPeerMessage::Changed);
         }
@@ -191,8 +223,14 @@ impl State {
     ) {
         let done: Result<Task, Refusal> = match request {
             Request::Emit { .. } => Err(ErrorCode::Internal.into()),
-            Request::Finish { status, document, by, provider } => {
-                self.finish(myself, Ending { status, document }, again, by, provider).await
+            Request::Finish {
+                status,
+                document,
+                by,
+                provider,
+            } => {
+                self.finish(myself, Ending { status, document }, again, by, provider)
+                    .await
             }
             Request::Reassign { provider, by } => self.reassign(myself, provider, by, again).await,
         };
@@ -213,10 +251,19 @@ impl State {
             Command::Peer {
                 node,
                 follow,
-                what: StreamPeerMessage::Request { number, request: Request::Emit { by, chunk }, .. },
+                what:
+                    StreamPeerMessage::Request {
+                        number,
+                        request: Request::Emit { by, chunk },
+                        ..
+                    },
             } if self.is_follower(&node, follow) => {
                 let ack = Ack::peer(self.peer(node, follow), number, self.active_at_ms);
-                Command::Emit { by, chunk: chunk.into_chunk(), ack }
+                Command::Emit {
+                    by,
+                    chunk: chunk.into_chunk(),
+                    ack,
+                }
             }
             other => other,
         }
@@ -257,16 +304,21 @@ impl State {
 
     fn follow_another(&mut self, myself: &ActorRef<Wake>) {
         self.show();
-        let following = Following::new(self.wants_chunks(), self.registry.context.environment.monotonic_ms());
-        let Role::Owner(owning) = std::mem::replace(&mut self.role, Role::Follower(following)) else {
+        let following = Following::new(
+            self.wants_chunks(),
+            self.registry.context.environment.monotonic_ms(),
+        );
+        let Role::Owner(owning) = std::mem::replace(&mut self.role, Role::Follower(following))
+        else {
             return;
         };
         self.handle.is_held.store(false, Ordering::Relaxed);
         self.registry.context.metrics.streams_moved.inc();
         let news = match &owning.successor {
-            Some(node) => {
-                StreamPeerMessage::Moved { producer_node: node.to_string().into(), epoch: self.epoch }
-            }
+            Some(node) => StreamPeerMessage::Moved {
+                producer_node: node.to_string().into(),
+                epoch: self.epoch,
+            },
             None => {
                 self.read_producer_node();
                 StreamPeerMessage::NotOwner

@@ -26,9 +26,12 @@ impl State {
     pub(super) fn is_unprepared_for(&self, chunk: &NewChunk) -> bool {
         let needs_summary = || {
             self.task.turn_of().is_some()
-                || chunk.claim.is_some_and(|claim| claim.attempt > self.log.attempt())
+                || chunk
+                    .claim
+                    .is_some_and(|claim| claim.attempt > self.log.attempt())
         };
-        self.lacks_server_parts() || !self.log.is_summarised() && self.ending.is_none() && needs_summary()
+        self.lacks_server_parts()
+            || !self.log.is_summarised() && self.ending.is_none() && needs_summary()
     }
 
     pub(super) fn must_prepare(&self, command: &Command) -> bool {
@@ -55,17 +58,23 @@ impl State {
         if !self.log.is_summarised() {
             let mut summary = self.log.summary();
             registry
-                .each_stored(self.task.id, summary.last_seq, self.log.first_in_memory() - 1, |chunk| {
-                    summary.add(chunk)
-                })
+                .each_stored(
+                    self.task.id,
+                    summary.last_seq,
+                    self.log.first_in_memory() - 1,
+                    |chunk| summary.add(chunk),
+                )
                 .await?;
             self.log.summarise(summary);
         }
         if !self.lacks_server_parts() {
             return Ok(());
         }
-        let parts =
-            registry.context.store.server_parts(self.task.id, self.log.summary().server_parts).await?;
+        let parts = registry
+            .context
+            .store
+            .server_parts(self.task.id, self.log.summary().server_parts)
+            .await?;
         if parts.is_empty() {
             // The task has ended, and that transaction has appended them.
             self.send_out().await;
@@ -73,8 +82,10 @@ impl State {
             return Ok(());
         }
         for part in parts {
-            self.fresh
-                .push(self.log.append(part.into_chunk(self.resuming), registry.context.environment.now()));
+            self.fresh.push(self.log.append(
+                part.into_chunk(self.resuming),
+                registry.context.environment.now(),
+            ));
         }
         let (ack, stored) = Ack::request(registry.context.environment.monotonic_ms());
         self.acks.push((self.log.last_seq(), ack));
@@ -94,6 +105,8 @@ impl State {
         {
             return Ok(());
         }
-        Err(limit.refusal(ErrorCode::StreamTooLarge).with("max_bytes", &limit.value))
+        Err(limit
+            .refusal(ErrorCode::StreamTooLarge)
+            .with("max_bytes", &limit.value))
     }
 }

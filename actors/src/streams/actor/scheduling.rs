@@ -48,7 +48,10 @@ impl Handle {
         clippy::result_large_err,
         reason = "the command is handed back, and boxing it would cost every chunk"
     )]
-    pub(in crate::streams) fn feed(self: &Arc<Self>, command: Command) -> Result<(), Refused<Command>> {
+    pub(in crate::streams) fn feed(
+        self: &Arc<Self>,
+        command: Command,
+    ) -> Result<(), Refused<Command>> {
         if !inline::is_open() {
             return self.inbox.push(command);
         }
@@ -61,7 +64,10 @@ impl Handle {
     /// Queues a command whatever the inbox holds. A read or a new record seldom has to wait, so the caller runs
     /// that pass, and must hold no lock.
     #[allow(clippy::result_large_err, reason = "as for `feed`")]
-    pub(in crate::streams) fn send(self: &Arc<Self>, command: Command) -> Result<(), Refused<Command>> {
+    pub(in crate::streams) fn send(
+        self: &Arc<Self>,
+        command: Command,
+    ) -> Result<(), Refused<Command>> {
         if !matches!(command, Command::Read { .. } | Command::Updated { .. }) {
             return self.inbox.push_always(command);
         }
@@ -72,8 +78,11 @@ impl Handle {
 
     /// Whether the stream is at rest, and the store has all that was emitted.
     pub(in crate::streams) fn is_flushed(&self) -> bool {
-        let Some(parked) = self.parked.try_lock() else { return false };
-        matches!(&*parked, Parked::Idle(stream) if stream.state.is_flushed()) && self.inbox.is_empty()
+        let Some(parked) = self.parked.try_lock() else {
+            return false;
+        };
+        matches!(&*parked, Parked::Idle(stream) if stream.state.is_flushed())
+            && self.inbox.is_empty()
     }
 
     /// Has the commands handled that were queued quietly.
@@ -88,7 +97,9 @@ impl Handle {
 
 impl Deferred for Handle {
     fn run(self: Arc<Self>) {
-        let Some(mut parked) = self.parked.try_lock() else { return self.inbox.hand_over() };
+        let Some(mut parked) = self.parked.try_lock() else {
+            return self.inbox.hand_over();
+        };
         let mut stream = match std::mem::take(&mut *parked) {
             Parked::Idle(stream) if stream.state.readers.len() <= INLINE_READERS_MAX => stream,
             other => {
@@ -157,15 +168,28 @@ impl Actor for StreamActor {
     type State = StreamGuard;
     type Arguments = Arguments;
 
-    async fn pre_start(&self, actor: ActorRef<Wake>, arguments: Arguments) -> ActorResult<StreamGuard> {
+    async fn pre_start(
+        &self,
+        actor: ActorRef<Wake>,
+        arguments: Arguments,
+    ) -> ActorResult<StreamGuard> {
         let handle = arguments.handle.clone();
         let registry = arguments.registry.clone();
-        let starting = Some(Box::new(Stream { state: State::new(arguments), actor }));
-        Ok(StreamGuard { handle, registry, starting })
+        let starting = Some(Box::new(Stream {
+            state: State::new(arguments),
+            actor,
+        }));
+        Ok(StreamGuard {
+            handle,
+            registry,
+            starting,
+        })
     }
 
     async fn post_start(&self, myself: ActorRef<Wake>, guard: &mut StreamGuard) -> ActorResult {
-        let Some(mut stream) = guard.starting.take() else { return Ok(()) };
+        let Some(mut stream) = guard.starting.take() else {
+            return Ok(());
+        };
         guard.handle.inbox.attach(myself.clone());
         stream.state.schedule_tick(&myself);
         Span::Task(guard.handle.task).in_scope(|| stream.state.read_stall());
@@ -174,12 +198,30 @@ impl Actor for StreamActor {
         Ok(())
     }
 
-    async fn handle(&self, myself: ActorRef<Wake>, wake: Wake, guard: &mut StreamGuard) -> ActorResult {
-        let Some(mut stream) = guard.take().await else { return Ok(()) };
+    async fn handle(
+        &self,
+        myself: ActorRef<Wake>,
+        wake: Wake,
+        guard: &mut StreamGuard,
+    ) -> ActorResult {
+        let Some(mut stream) = guard.take().await else {
+            return Ok(());
+        };
         // A tick empties the inbox too, because commands that were queued quietly send no wake-up.
-        Span::Task(guard.handle.task).instrument(stream.state.work(&myself)).await;
+        Span::Task(guard.handle.task)
+            .instrument(stream.state.work(&myself))
+            .await;
         match wake {
-            Wake::Work => drop(stream.state.registry.context.metrics.wakeups.stream_by_task.inc()),
+            Wake::Work => drop(
+                stream
+                    .state
+                    .registry
+                    .context
+                    .metrics
+                    .wakeups
+                    .stream_by_task
+                    .inc(),
+            ),
             Wake::Tick => Span::Task(guard.handle.task).in_scope(|| stream.state.tick(&myself)),
         }
         guard.park(stream);

@@ -11,7 +11,11 @@ use crate::egress::{Class, Outcome, OutletId};
 /// The event name and payload for the start or end of a stall.
 #[must_use]
 pub fn stall_event(since: Timestamp, is_over: bool) -> (&'static str, Json) {
-    let event = if is_over { event::TASK_RESUMED } else { event::TASK_STALLED };
+    let event = if is_over {
+        event::TASK_RESUMED
+    } else {
+        event::TASK_STALLED
+    };
     (event, Json::of(&json!({ "since": since })))
 }
 
@@ -19,7 +23,10 @@ impl State {
     /// Notifies readers that the task has stalled or, if `since` is `None`, resumed.
     pub(super) fn stalled(&mut self, since: Option<Timestamp>) {
         let before = std::mem::replace(&mut self.stalled_since, since);
-        let Some(known) = since.or(before).filter(|_| before != since && self.ending.is_none()) else {
+        let Some(known) = since
+            .or(before)
+            .filter(|_| before != since && self.ending.is_none())
+        else {
             return;
         };
         let (event, payload) = stall_event(known, since.is_none());
@@ -34,7 +41,9 @@ impl State {
 
     /// Notifies a new reader if the task is stalled.
     pub(super) fn tell_stall(&mut self, id: OutletId) {
-        let Some(since) = self.stalled_since.filter(|_| self.ending.is_none()) else { return };
+        let Some(since) = self.stalled_since.filter(|_| self.ending.is_none()) else {
+            return;
+        };
         if let Some(reader) = self.readers.get_mut(id) {
             let (event, payload) = stall_event(since, false);
             let _behind_or_gone = reader.outlet.push(Class::Stream, event, &payload);
@@ -44,9 +53,13 @@ impl State {
     /// Loads the stall state, if the task has been unchanged long enough to have stalled.
     pub(super) fn read_stall(&self) {
         let registry = &self.registry;
-        let age_ms = registry.context.environment.now().ms_since(self.task.updated_at);
-        let is_old =
-            u64::try_from(age_ms).is_ok_and(|age_ms| age_ms >= registry.context.limits.provider_absent_ms);
+        let age_ms = registry
+            .context
+            .environment
+            .now()
+            .ms_since(self.task.updated_at);
+        let is_old = u64::try_from(age_ms)
+            .is_ok_and(|age_ms| age_ms >= registry.context.limits.provider_absent_ms);
         if self.ending.is_none() && is_old {
             registry.clone().read_stall(self.handle.clone());
         }

@@ -18,10 +18,17 @@ impl State {
         let (handle, registry) = (self.handle.clone(), self.registry.clone());
         Box::new(move |result| {
             let is_news = result.is_err();
-            let stored = Command::Stored { upto, epoch, result: result.clone() };
+            let stored = Command::Stored {
+                upto,
+                epoch,
+                result: result.clone(),
+            };
             // Push before reading `awaits_store`, so an actor that starts waiting in between finds the result.
-            let told =
-                if is_news { handle.inbox.push_always(stored) } else { handle.inbox.push_quietly(stored) };
+            let told = if is_news {
+                handle.inbox.push_always(stored)
+            } else {
+                handle.inbox.push_quietly(stored)
+            };
             // Acknowledge after the push, so an acknowledged chunk is always readable.
             let now_ms = registry.context.environment.monotonic_ms();
             let mut batch = AckBatch::default();
@@ -37,7 +44,10 @@ impl State {
                         continue;
                     }
                 }
-                #[allow(clippy::cast_precision_loss, reason = "milliseconds of one acknowledgement")]
+                #[allow(
+                    clippy::cast_precision_loss,
+                    reason = "milliseconds of one acknowledgement"
+                )]
                 let seconds = now_ms.saturating_sub(ack.received_at_ms) as f64 / 1_000.0;
                 registry.context.metrics.chunk_ack_seconds.observe(seconds);
                 batch.ok(ack, seq);
@@ -54,7 +64,9 @@ impl State {
     pub(super) fn note_waiting(&self, myself: &ActorRef<Wake>) {
         let waits = !self.acks.is_empty()
             || self.appends_pending > 0
-                && (self.shows_what_is_stored() || self.is_leaving() || self.log.is_over(self.retain()));
+                && (self.shows_what_is_stored()
+                    || self.is_leaving()
+                    || self.log.is_over(self.retain()));
         self.handle.awaits_store.store(waits, Ordering::Release);
         if waits && !self.handle.inbox.is_empty() {
             // A result may have arrived before the flag was set. Sending fails only if the actor is stopping.

@@ -21,7 +21,9 @@ impl State {
         result: Result<StreamHead, StoreError>,
     ) {
         let now_ms = self.registry.context.environment.monotonic_ms();
-        let Role::Follower(following) = &mut self.role else { return };
+        let Role::Follower(following) = &mut self.role else {
+            return;
+        };
         if following.follow != follow {
             return;
         }
@@ -36,7 +38,9 @@ impl State {
         let requests = std::mem::take(&mut following.requests);
         self.role = Role::Owner(Owning::default());
         self.epoch = head.epoch;
-        self.handle.is_held.store(head.epoch != 0, Ordering::Relaxed);
+        self.handle
+            .is_held
+            .store(head.epoch != 0, Ordering::Relaxed);
         // The task may have changed or ended since the claim was committed.
         if head.task.updated_at >= self.task.updated_at {
             self.task = head.task;

@@ -92,8 +92,14 @@ impl Replay {
     /// Chunks after a seq, plus lower seqs that arrived later than it. The client may already have those, but it can
     /// detect a duplicate by its seq and cannot detect an omission.
     fn after(direction: Direction, after: Option<u64>, nth_max: u64) -> impl Iterator<Item = Self> {
-        let late = after.map(|than| ChunkRange::Late { than, after: None, nth_max });
-        let ranges = late.into_iter().chain([ChunkRange::BySeq { after, nth_max }]);
+        let late = after.map(|than| ChunkRange::Late {
+            than,
+            after: None,
+            nth_max,
+        });
+        let ranges = late
+            .into_iter()
+            .chain([ChunkRange::BySeq { after, nth_max }]);
         ranges.map(move |range| Self { direction, range })
     }
 }
@@ -138,14 +144,20 @@ impl Feed {
             let mut inner = self.inner.lock();
             inner.is_begun = true;
             inner.restart = restart_of(&state.task);
-            let replays_output =
-                request.replay.unwrap_or_else(|| state.is_new_to(self.agent, Direction::Output));
-            if let Some(attempt) =
-                inner.restart.filter(|_| replays_output && facts.is(self.agent, Side::Client))
+            let replays_output = request
+                .replay
+                .unwrap_or_else(|| state.is_new_to(self.agent, Direction::Output));
+            if let Some(attempt) = inner
+                .restart
+                .filter(|_| replays_output && facts.is(self.agent, Side::Client))
             {
                 // The requested seq may belong to an earlier attempt.
                 request.output_after_seq = None;
-                self.outlet.push(Class::Control, event::OUTPUT_RESTART, &super::restart(attempt));
+                self.outlet.push(
+                    Class::Control,
+                    event::OUTPUT_RESTART,
+                    &super::restart(attempt),
+                );
             }
             for direction in Direction::ALL {
                 let stream = state.stream(direction);
@@ -161,20 +173,26 @@ impl Feed {
                     let after = request.after_seq(direction);
                     replays.extend(Replay::after(direction, after, stream.chunks));
                 }
-                let Some(closing) = &stream.closing else { continue };
+                let Some(closing) = &stream.closing else {
+                    continue;
+                };
                 if !(is_sent_again && cursor.is_heard) {
                     // Completed before this join; only a replay repeats the completion event.
                     cursor.is_complete = true;
                 } else if !inner.held.iter().any(|(_, _, of)| *of == Some(direction)) {
                     let event = direction.complete_event().into();
-                    inner.held.insert(0, (event, Json::of(closing), Some(direction)));
+                    inner
+                        .held
+                        .insert(0, (event, Json::of(closing), Some(direction)));
                 }
             }
             if let Some(event) = end_event(state.task.status) {
                 let was_told = std::mem::replace(&mut inner.is_ended, true);
                 // A client that asks for a replay also missed the task's end.
                 if request.replay == Some(true) && !was_told {
-                    inner.held.push((event.into(), self.end_payload(&state.task), None));
+                    inner
+                        .held
+                        .push((event.into(), self.end_payload(&state.task), None));
                 }
             }
         }
@@ -195,9 +213,14 @@ impl Feed {
 
     /// Spawns a task that catches up from the store. The caller must have set `is_behind`.
     fn catch_up(&self, replays: Vec<Replay>) {
-        let Some(feed) = self.myself.upgrade() else { return };
+        let Some(feed) = self.myself.upgrade() else {
+            return;
+        };
         span::spawn(async move {
-            let mut watched = CatchUpGuard { feed: &feed, is_done: false };
+            let mut watched = CatchUpGuard {
+                feed: &feed,
+                is_done: false,
+            };
             let reason = feed.read_on(replays).await.err();
             watched.is_done = true;
             if let Some(reason) = reason {
@@ -208,13 +231,20 @@ impl Feed {
 
     /// Sends the replays, then missing chunks and buffered events. An error ends the join.
     async fn read_on(&self, replays: Vec<Replay>) -> Result<(), ErrorCode> {
-        for Replay { direction, mut range } in replays {
+        for Replay {
+            direction,
+            mut range,
+        } in replays
+        {
             loop {
                 let chunks = self.read(direction, range).await?;
                 let Some(last) = chunks.last() else { break };
                 range = range.behind(last);
                 for stored in &chunks {
-                    if !self.push(direction.chunk_event(), &stored.chunk.payload()).await? {
+                    if !self
+                        .push(direction.chunk_event(), &stored.chunk.payload())
+                        .await?
+                    {
                         return Ok(());
                     }
                 }
@@ -224,7 +254,9 @@ impl Feed {
         loop {
             self.make_sure().await?;
             if let Some((direction, after)) = self.next_missing() {
-                let chunks = self.read(direction, ChunkRange::ByArrival { after }).await?;
+                let chunks = self
+                    .read(direction, ChunkRange::ByArrival { after })
+                    .await?;
                 if chunks.is_empty() {
                     // The chunks have expired.
                     let mut inner = self.inner.lock();
@@ -232,7 +264,10 @@ impl Feed {
                     cursor.told = cursor.newest;
                 }
                 for stored in &chunks {
-                    if !self.push(direction.chunk_event(), &stored.chunk.payload()).await? {
+                    if !self
+                        .push(direction.chunk_event(), &stored.chunk.payload())
+                        .await?
+                    {
                         return Ok(());
                     }
                     let mut inner = self.inner.lock();
@@ -268,7 +303,10 @@ impl Feed {
     fn next_held(&self) -> NextItem {
         let mut inner = self.inner.lock();
         if inner.is_unsure
-            || inner.streams.iter().any(|cursor| cursor.is_heard && cursor.told < cursor.newest)
+            || inner
+                .streams
+                .iter()
+                .any(|cursor| cursor.is_heard && cursor.told < cursor.newest)
         {
             return NextItem::More;
         }
@@ -291,7 +329,12 @@ impl Feed {
             return Ok(());
         }
         let shared = self.shared.upgrade().ok_or(ErrorCode::Draining)?;
-        let state = shared.context.store.task_channel(self.task).await.map_err(|error| unread(&error))?;
+        let state = shared
+            .context
+            .store
+            .task_channel(self.task)
+            .await
+            .map_err(|error| unread(&error))?;
         let facts = facts_of(&state.task);
         if !facts.is(self.agent, Side::Client) && !facts.is(self.agent, Side::Provider) {
             self.outlet.close();
@@ -306,14 +349,22 @@ impl Feed {
             let cursor = &mut inner.streams[place(direction)];
             cursor.newest = cursor.newest.max(stream.chunks);
             let is_told = !cursor.is_heard || cursor.is_complete;
-            let Some(closing) = stream.closing.as_ref().filter(|_| !is_told) else { continue };
+            let Some(closing) = stream.closing.as_ref().filter(|_| !is_told) else {
+                continue;
+            };
             if !inner.held.iter().any(|(_, _, of)| *of == Some(direction)) {
-                inner.held.push((direction.complete_event().into(), Json::of(closing), Some(direction)));
+                inner.held.push((
+                    direction.complete_event().into(),
+                    Json::of(closing),
+                    Some(direction),
+                ));
             }
         }
         if let Some(event) = end_event(state.task.status).filter(|_| !inner.is_ended) {
             inner.is_ended = true;
-            inner.held.push((event.into(), self.end_payload(&state.task), None));
+            inner
+                .held
+                .push((event.into(), self.end_payload(&state.task), None));
         }
         Ok(())
     }
@@ -327,18 +378,33 @@ impl Feed {
 
     /// The task as this agent sees it.
     fn end_payload(&self, task: &Task) -> Json {
-        let side = if facts_of(task).is(self.agent, Side::Client) { Side::Client } else { Side::Provider };
+        let side = if facts_of(task).is(self.agent, Side::Client) {
+            Side::Client
+        } else {
+            Side::Provider
+        };
         task_payload(task, side)
     }
 
-    async fn read(&self, direction: Direction, range: ChunkRange) -> Result<Vec<StoredChunk>, ErrorCode> {
+    async fn read(
+        &self,
+        direction: Direction,
+        range: ChunkRange,
+    ) -> Result<Vec<StoredChunk>, ErrorCode> {
         let shared = self.shared.upgrade().ok_or(ErrorCode::Draining)?;
-        let read = shared.context.store.read_channel_chunks(self.task, direction, range, self.read_bytes_max);
+        let read = shared.context.store.read_channel_chunks(
+            self.task,
+            direction,
+            range,
+            self.read_bytes_max,
+        );
         read.await.map_err(|error| unread(&error))
     }
 
     async fn push(&self, event: &str, payload: &Json) -> Result<bool, ErrorCode> {
-        self.outlet.push_when_ready(event, payload, self.stall_timeout).await
+        self.outlet
+            .push_when_ready(event, payload, self.stall_timeout)
+            .await
     }
 
     /// After the first send on a stream, records the delivery once the agent has acted on it.

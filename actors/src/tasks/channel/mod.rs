@@ -69,9 +69,17 @@ fn tell(pubsub: &PubSub, task: TaskId, event: &'static str, told: &ChannelEvent)
 
 /// Notifies both sides that the task has completed, failed or been cancelled.
 pub(crate) fn ended(pubsub: &PubSub, task: &Task) {
-    let Some(event) = end_event(task.status) else { return };
+    let Some(event) = end_event(task.status) else {
+        return;
+    };
     let publish = |to, side| {
-        let told = || Json::of(&ChannelEvent { to, of: None, payload: task_payload(task, side) });
+        let told = || {
+            Json::of(&ChannelEvent {
+                to,
+                of: None,
+                payload: task_payload(task, side),
+            })
+        };
         pubsub.publish_with(&task_channel_topic(task.id), event, told);
     };
     if task.max_price.is_none() {
@@ -84,12 +92,25 @@ pub(crate) fn ended(pubsub: &PubSub, task: &Task) {
 
 /// Announces a new provider, which closes the previous provider's joins.
 pub(crate) fn reassigned(pubsub: &PubSub, task: &Task) {
-    let told = ChannelEvent { to: Audience::Both, of: None, payload: Json::of(&task.provider) };
+    let told = ChannelEvent {
+        to: Audience::Both,
+        of: None,
+        payload: Json::of(&task.provider),
+    };
     tell(pubsub, task.id, REASSIGNED, &told);
 }
 
 pub(crate) fn tell_client(pubsub: &PubSub, task: TaskId, event: &'static str, payload: Json) {
-    tell(pubsub, task, event, &ChannelEvent { to: Audience::Only(Side::Client), of: None, payload });
+    tell(
+        pubsub,
+        task,
+        event,
+        &ChannelEvent {
+            to: Audience::Only(Side::Client),
+            of: None,
+            payload,
+        },
+    );
 }
 
 /// The payload of `output_restart`.
@@ -188,16 +209,29 @@ impl Joined {
 impl TaskChannels {
     #[must_use]
     pub fn new(context: &Arc<Context>) -> Self {
-        let room_kib = kib(context.limits.task_channel_queue_bytes_max).clamp(1, Semaphore::MAX_PERMITS);
+        let room_kib =
+            kib(context.limits.task_channel_queue_bytes_max).clamp(1, Semaphore::MAX_PERMITS);
         let writers = (0..WRITERS).map(|_| writer::start(context)).collect();
         let room = Arc::new(Semaphore::new(room_kib));
         let (feeds, heard) = (Mutex::default(), Mutex::default());
-        Self(Arc::new(Shared { writers, context: context.clone(), room, feeds, heard }))
+        Self(Arc::new(Shared {
+            writers,
+            context: context.clone(),
+            room,
+            feeds,
+            heard,
+        }))
     }
 
     /// Called when publications from other nodes may have been lost: all joins resync from the store.
     pub fn missed(&self) {
-        let feeds: Vec<_> = self.0.feeds.lock().values().filter_map(Weak::upgrade).collect();
+        let feeds: Vec<_> = self
+            .0
+            .feeds
+            .lock()
+            .values()
+            .filter_map(Weak::upgrade)
+            .collect();
         for feed in feeds {
             feed.missed();
         }
@@ -221,19 +255,38 @@ impl TaskChannels {
         let feed = Feed::new(shared, task, agent, outlet.clone(), life.clone());
         // Subscribe before reading, so nothing is missed. Duplicates are dropped by chunk number.
         let topic = task_channel_topic(task);
-        let subscription = shared.context.pubsub.listen(&topic, outlet.id(), feed.clone()).await;
-        shared.feeds.lock().insert(outlet.id(), Arc::downgrade(&feed));
-        let registered =
-            Registered { shared: shared.clone(), outlet: outlet.id(), _subscription: subscription };
+        let subscription = shared
+            .context
+            .pubsub
+            .listen(&topic, outlet.id(), feed.clone())
+            .await;
+        shared
+            .feeds
+            .lock()
+            .insert(outlet.id(), Arc::downgrade(&feed));
+        let registered = Registered {
+            shared: shared.clone(),
+            outlet: outlet.id(),
+            _subscription: subscription,
+        };
         // Checked before reading the store: a delivery that is no longer pending is already stored.
         let being_noted = Direction::ALL.map(|of| shared.heard.lock().contains(&(task, agent, of)));
         let mut state = shared.context.store.task_channel(task).await?;
-        for (heard_by, _) in state.heard_by.iter_mut().zip(being_noted).filter(|(_, is_noted)| *is_noted) {
+        for (heard_by, _) in state
+            .heard_by
+            .iter_mut()
+            .zip(being_noted)
+            .filter(|(_, is_noted)| *is_noted)
+        {
             *heard_by = Some(agent);
         }
         let facts = facts_of(&state.task);
         let is_begun = facts.status != TaskStatus::Pending;
-        let claim = state.task.queue.as_ref().map(|record| is_begun.then_some(record.attempt));
+        let claim = state
+            .task
+            .queue
+            .as_ref()
+            .map(|record| is_begun.then_some(record.attempt));
         let mut joined = Joined {
             quota_owner: state.task.client_owner,
             task,
@@ -257,7 +310,11 @@ impl TaskChannels {
             checkpoint: Option<&'a Checkpoint>,
             progress: Option<&'a Progress>,
         }
-        let side = if joined.require(Side::Client).is_ok() { Side::Client } else { Side::Provider };
+        let side = if joined.require(Side::Client).is_ok() {
+            Side::Client
+        } else {
+            Side::Provider
+        };
         if side == Side::Provider && damage::stops(&state.task, state.checkpoint.as_ref()) {
             return Err(ErrorCode::TaskNotActive.into());
         }
@@ -277,7 +334,13 @@ impl TaskChannels {
         }
         if joined.require(Side::Provider).is_ok() && !state.task.status.is_final() {
             let topic = provider_topic(task);
-            joined._provider = Some(Box::new(shared.context.pubsub.listen(&topic, outlet.id(), feed).await));
+            joined._provider = Some(Box::new(
+                shared
+                    .context
+                    .pubsub
+                    .listen(&topic, outlet.id(), feed)
+                    .await,
+            ));
         }
         Ok(joined)
     }
@@ -286,14 +349,18 @@ impl TaskChannels {
     async fn tell_stall(&self, task: &Task, outlet: &Outlet) {
         let shared = &self.0;
         let age_ms = shared.context.environment.now().ms_since(task.updated_at);
-        let is_old =
-            u64::try_from(age_ms).is_ok_and(|age_ms| age_ms >= shared.context.limits.provider_absent_ms);
+        let is_old = u64::try_from(age_ms)
+            .is_ok_and(|age_ms| age_ms >= shared.context.limits.provider_absent_ms);
         if task.status.is_final() || !is_old {
             return;
         }
         match shared.context.store.stalled_since(task.id).await {
             Ok(Some(since)) => {
-                outlet.push(Class::Stream, event::TASK_STALLED, &stall_payload(task, since));
+                outlet.push(
+                    Class::Stream,
+                    event::TASK_STALLED,
+                    &stall_payload(task, since),
+                );
             }
             Ok(None) => {}
             Err(error) => tracing::warn!(%error, "cannot read whether a task is stalled"),
@@ -319,16 +386,35 @@ impl TaskChannels {
         reference: &Ref,
     ) -> Result<(), Refusal> {
         let shared = &self.0;
-        let room_kib =
-            kib(chunk.bytes.len()).clamp(1, kib(shared.context.limits.task_channel_queue_bytes_max).max(1));
+        let room_kib = kib(chunk.bytes.len()).clamp(
+            1,
+            kib(shared.context.limits.task_channel_queue_bytes_max).max(1),
+        );
         let wanted = u32::try_from(room_kib).unwrap_or(u32::MAX);
-        let room = shared.room.clone().acquire_many_owned(wanted).await.map_err(|_| ErrorCode::Draining)?;
+        let room = shared
+            .room
+            .clone()
+            .acquire_many_owned(wanted)
+            .await
+            .map_err(|_| ErrorCode::Draining)?;
         let (task, by, now) = (joined.task, joined.agent, shared.context.environment.now());
-        shared.context.quotas.add(joined.quota_owner, ROW_BYTES + chunk.bytes.len());
+        shared
+            .context
+            .quotas
+            .add(joined.quota_owner, ROW_BYTES + chunk.bytes.len());
         let digest = Checksum::of(&chunk.bytes);
         let reply = Reply::to_push(outlet.clone(), reference.clone(), Json::clone).holding(room);
-        let put = Box::new(PutChunk { task, direction, by, chunk, digest, now });
-        self.writer(task).submit(Weight::row(put.chunk.bytes.len()), Write::Put(put, reply)).await;
+        let put = Box::new(PutChunk {
+            task,
+            direction,
+            by,
+            chunk,
+            digest,
+            now,
+        });
+        self.writer(task)
+            .submit(Weight::row(put.chunk.bytes.len()), Write::Put(put, reply))
+            .await;
         Ok(())
     }
 
@@ -339,18 +425,33 @@ impl TaskChannels {
         direction: Direction,
         seq: u64,
     ) -> Result<Option<HighSurrogate>, Refusal> {
-        let Some(before) = seq.checked_sub(1) else { return Ok(None) };
+        let Some(before) = seq.checked_sub(1) else {
+            return Ok(None);
+        };
         self.settle(joined.task).await;
-        let range = ChunkRange::BySeq { after: before.checked_sub(1), nth_max: u64::MAX };
-        let read = self.0.context.store.read_channel_chunks(joined.task, direction, range, 1).await;
+        let range = ChunkRange::BySeq {
+            after: before.checked_sub(1),
+            nth_max: u64::MAX,
+        };
+        let read = self
+            .0
+            .context
+            .store
+            .read_channel_chunks(joined.task, direction, range, 1)
+            .await;
         let found = read?.into_iter().map(|stored| stored.chunk);
-        Ok(found.into_iter().find(|chunk| chunk.seq == before).and_then(|chunk| chunk.half()))
+        Ok(found
+            .into_iter()
+            .find(|chunk| chunk.seq == before)
+            .and_then(|chunk| chunk.half()))
     }
 
     /// Waits until all earlier chunks are stored or rejected, so that later events cannot overtake them.
     pub async fn settle(&self, task: TaskId) {
         let (reply, settled) = Reply::channel();
-        self.writer(task).submit(Weight::row(0), Write::Barrier(reply)).await;
+        self.writer(task)
+            .submit(Weight::row(0), Write::Barrier(reply))
+            .await;
         // A crash drops the pending chunks, which also settles them.
         let _settled = settled.await;
     }
@@ -383,23 +484,51 @@ impl TaskChannels {
             let mut verifier = Verifier::new(&checked);
             let mut after = None;
             loop {
-                let range = ChunkRange::BySeq { after, nth_max: checked.chunks };
+                let range = ChunkRange::BySeq {
+                    after,
+                    nth_max: checked.chunks,
+                };
                 let bytes_max = shared.context.limits.stream_read_bytes_max;
-                let read = shared.context.store.read_channel_chunks(task, direction, range, bytes_max);
+                let read = shared
+                    .context
+                    .store
+                    .read_channel_chunks(task, direction, range, bytes_max);
                 let chunks = read.await?;
                 let Some(last) = chunks.last() else { break };
                 after = Some(last.chunk.seq);
-                chunks.iter().for_each(|stored| verifier.feed(&stored.chunk));
+                chunks
+                    .iter()
+                    .for_each(|stored| verifier.feed(&stored.chunk));
             }
             verifier.finish(&closing)?;
-            let close = CloseStream { task, direction, by: joined.agent, checked, closing };
-            match shared.context.store.close_channel_stream(close, shared.context.environment.now()).await {
+            let close = CloseStream {
+                task,
+                direction,
+                by: joined.agent,
+                checked,
+                closing,
+            };
+            match shared
+                .context
+                .store
+                .close_channel_stream(close, shared.context.environment.now())
+                .await
+            {
                 Ok(closed) => {
                     closed?;
                     let of = Some((direction, checked.chunks));
                     let to = Audience::Only(direction.sender().other());
-                    let told = ChannelEvent { to, of, payload: Json::of(&closing) };
-                    tell(&shared.context.pubsub, task, direction.complete_event(), &told);
+                    let told = ChannelEvent {
+                        to,
+                        of,
+                        payload: Json::of(&closing),
+                    };
+                    tell(
+                        &shared.context.pubsub,
+                        task,
+                        direction.complete_event(),
+                        &told,
+                    );
                     return Ok(false);
                 }
                 // More chunks arrived during verification.
@@ -418,7 +547,11 @@ impl TaskChannels {
         let payload = Json::of(&progress);
         let (shared, task) = (&self.0, joined.task);
         let now = shared.context.environment.now();
-        shared.context.store.set_progress(task, joined.agent, progress, now).await??;
+        shared
+            .context
+            .store
+            .set_progress(task, joined.agent, progress, now)
+            .await??;
         self.relay(task, Side::Client, event::PROGRESS, payload);
         Ok(())
     }
@@ -427,11 +560,22 @@ impl TaskChannels {
     ///
     /// # Errors
     /// `stale_checkpoint`, `seq_conflict`, `unauthorized`, `task_not_active`, or a store error.
-    pub async fn checkpoint(&self, joined: &Joined, checkpoint: Checkpoint) -> Result<bool, Refusal> {
+    pub async fn checkpoint(
+        &self,
+        joined: &Joined,
+        checkpoint: Checkpoint,
+    ) -> Result<bool, Refusal> {
         let shared = &self.0;
         let now = shared.context.environment.now();
-        shared.context.quotas.add(joined.quota_owner, checkpoint.state.as_bytes().len());
-        shared.context.store.set_checkpoint(joined.task, joined.agent, checkpoint, now).await?
+        shared
+            .context
+            .quotas
+            .add(joined.quota_owner, checkpoint.state.as_bytes().len());
+        shared
+            .context
+            .store
+            .set_checkpoint(joined.task, joined.agent, checkpoint, now)
+            .await?
     }
 
     /// Publishes an event to one side without storing it.
@@ -440,7 +584,11 @@ impl TaskChannels {
             &self.0.context.pubsub,
             task,
             event,
-            &ChannelEvent { to: Audience::Only(to), of: None, payload },
+            &ChannelEvent {
+                to: Audience::Only(to),
+                of: None,
+                payload,
+            },
         );
     }
 }
@@ -451,7 +599,11 @@ fn provider_topic(task: TaskId) -> String {
 }
 
 fn facts_of(task: &Task) -> TaskFacts {
-    TaskFacts { status: task.status, client: task.client, provider: task.provider }
+    TaskFacts {
+        status: task.status,
+        client: task.client,
+        provider: task.provider,
+    }
 }
 
 const fn kib(bytes: usize) -> usize {
@@ -466,5 +618,8 @@ struct StallPayload<'a> {
 
 /// The payload of the stalled and resumed events.
 pub(crate) fn stall_payload(task: &Task, since: Timestamp) -> Json {
-    Json::of(&StallPayload { since, task: task.client_view() })
+    Json::of(&StallPayload {
+        since,
+        task: task.client_view(),
+    })
 }

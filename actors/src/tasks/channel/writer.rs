@@ -14,7 +14,11 @@ use crate::runtime::group_commit::{self, Bounds, Commit, Queue};
 use crate::runtime::reply::Reply;
 
 /// Waiting chunks are bounded by the permits that their replies hold.
-const BOUNDS: Bounds = Bounds { rows_max: 256, bytes_max: 4 * 1024 * 1024, ..Bounds::NONE };
+const BOUNDS: Bounds = Bounds {
+    rows_max: 256,
+    bytes_max: 4 * 1024 * 1024,
+    ..Bounds::NONE
+};
 
 pub(super) enum Write {
     Put(Box<PutChunk>, Reply<Json>),
@@ -23,7 +27,13 @@ pub(super) enum Write {
 }
 
 pub(super) fn start(context: &Arc<Context>) -> Queue<Write> {
-    group_commit::start(Writer { context: context.clone() }, BOUNDS, &context.metrics)
+    group_commit::start(
+        Writer {
+            context: context.clone(),
+        },
+        BOUNDS,
+        &context.metrics,
+    )
 }
 
 struct Writer {
@@ -56,7 +66,12 @@ impl Writer {
         }
         let (puts, replies): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         let bounds = StreamBounds::from(&*self.context.limits);
-        match self.context.store.put_channel_chunks(puts.clone(), bounds).await {
+        match self
+            .context
+            .store
+            .put_channel_chunks(puts.clone(), bounds)
+            .await
+        {
             Ok(results) => {
                 for ((put, reply), result) in puts.iter().zip(replies).zip(results) {
                     reply.send(result.map(|taken| self.taken(put, taken)));
@@ -77,9 +92,21 @@ impl Writer {
         let direction = put.direction;
         if let Taken::New(nth) = taken {
             let to = Audience::Only(direction.sender().other());
-            let told = ChannelEvent { to, of: Some((direction, nth)), payload: put.chunk.payload() };
-            tell(&self.context.pubsub, put.task, direction.chunk_event(), &told);
+            let told = ChannelEvent {
+                to,
+                of: Some((direction, nth)),
+                payload: put.chunk.payload(),
+            };
+            tell(
+                &self.context.pubsub,
+                put.task,
+                direction.chunk_event(),
+                &told,
+            );
         }
-        Json::of(&Response { seq: put.chunk.seq, duplicate: taken == Taken::Duplicate })
+        Json::of(&Response {
+            seq: put.chunk.seq,
+            duplicate: taken == Taken::Duplicate,
+        })
     }
 }

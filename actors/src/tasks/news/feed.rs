@@ -9,7 +9,9 @@ use muster_protocol::agents::account::Owner;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::tasks::news::{Change, KEPT_MS, Notice, NoticeCursor, TaskNews, notice_of, topic_of};
+use muster_protocol::tasks::news::{
+    Change, KEPT_MS, Notice, NoticeCursor, TaskNews, notice_of, topic_of,
+};
 use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::phoenix::event;
 use muster_protocol::wire::topic::event::{TASK_CREATED, TASK_OFFERED, TASK_REVOKED};
@@ -105,8 +107,15 @@ impl Joined {
             }),
             myself: myself.clone(),
         });
-        let subscription = news.context.pubsub.listen(&topic_of(reader), outlet.id(), feed.clone()).await;
-        Self { feed, _subscription: subscription }
+        let subscription = news
+            .context
+            .pubsub
+            .listen(&topic_of(reader), outlet.id(), feed.clone())
+            .await;
+        Self {
+            feed,
+            _subscription: subscription,
+        }
     }
 
     /// Suppresses the events meant for workers without slots.
@@ -151,7 +160,15 @@ impl Feed {
 
     async fn catch_up(&self, until: Timestamp) {
         let missed = self.read(|| self.news.missed(self.reader, until)).await;
-        let Some(Missed { heard, is_kept, news, read_at }) = missed else { return };
+        let Some(Missed {
+            heard,
+            is_kept,
+            news,
+            read_at,
+        }) = missed
+        else {
+            return;
+        };
         self.news.begin(self.reader, heard, is_kept);
         // Changes with later timestamps may not all be visible yet.
         let settled_until = read_at.plus_ms(-KEPT_MS);
@@ -175,11 +192,20 @@ impl Feed {
     }
 
     async fn replay_invitations(&self) {
-        let Owner::Agent(agent) = self.reader else { return };
+        let Owner::Agent(agent) = self.reader else {
+            return;
+        };
         let context = &self.news.context;
-        let found =
-            self.read(|| context.store.invitations(agent, context.environment.now(), INVITATIONS_MAX)).await;
-        self.invitations.replay(context, &self.outlet, agent, found.unwrap_or_default()).await;
+        let found = self
+            .read(|| {
+                context
+                    .store
+                    .invitations(agent, context.environment.now(), INVITATIONS_MAX)
+            })
+            .await;
+        self.invitations
+            .replay(context, &self.outlet, agent, found.unwrap_or_default())
+            .await;
     }
 
     /// Replays one notice if it still applies. Returns whether the join is still open. A notice that `is_recent` is
@@ -190,26 +216,42 @@ impl Feed {
             return !self.outlet.is_closed();
         };
         // If its files cannot be read now, the notice says that it leaves the input out.
-        let task = Box::pin(self.news.files.inline_task(task.clone())).await.unwrap_or(task);
+        let task = Box::pin(self.news.files.inline_task(task.clone()))
+            .await
+            .unwrap_or(task);
         let hiring = match task.hiring {
             Some(hiring) => self.read(|| store.hiring(hiring)).await,
             None => None,
         };
         // A hiring that was retried tells of its new task alone.
         let hiring = hiring.filter(|hiring| hiring.task == task.id);
-        let of_task = Task { hiring: task.hiring.filter(|_| hiring.is_some()), ..task.clone() };
+        let of_task = Task {
+            hiring: task.hiring.filter(|_| hiring.is_some()),
+            ..task.clone()
+        };
         let events = news.events(self.reader, &of_task);
         let shown = news.shown(task);
         for (event, about) in events {
-            let Some(payload) = payload(self.reader, about, &shown, hiring.as_ref()) else { continue };
-            if !self.push_missed(news.notice, is_recent, event, &payload).await {
+            let Some(payload) = payload(self.reader, about, &shown, hiring.as_ref()) else {
+                continue;
+            };
+            if !self
+                .push_missed(news.notice, is_recent, event, &payload)
+                .await
+            {
                 return false;
             }
         }
         true
     }
 
-    async fn push_missed(&self, notice: Notice, is_recent: bool, event: &str, payload: &Json) -> bool {
+    async fn push_missed(
+        &self,
+        notice: Notice,
+        is_recent: bool,
+        event: &str,
+        payload: &Json,
+    ) -> bool {
         let stall_timeout = Duration::from_millis(self.news.context.limits.reader_stall_timeout_ms);
         loop {
             {
@@ -273,7 +315,14 @@ impl Feed {
 
     /// Whether this notice was replayed just before its live publication arrived.
     fn was_missed(&self, inner: &mut Inner, notice: Notice) -> bool {
-        if !inner.missed.is_empty() && self.news.context.environment.now().ms_since(inner.missed_at) > KEPT_MS
+        if !inner.missed.is_empty()
+            && self
+                .news
+                .context
+                .environment
+                .now()
+                .ms_since(inner.missed_at)
+                > KEPT_MS
         {
             inner.missed = HashSet::new();
         }
@@ -287,9 +336,10 @@ impl Feed {
                 self.news.context.metrics.delivered.inc();
                 return true;
             }
-            Outcome::Full => {
-                self.outlet.sink().close(CloseCode::Overloaded, "the client is reading too slowly")
-            }
+            Outcome::Full => self
+                .outlet
+                .sink()
+                .close(CloseCode::Overloaded, "the client is reading too slowly"),
             Outcome::Gone => {}
         }
         false

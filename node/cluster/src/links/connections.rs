@@ -22,7 +22,10 @@ use crate::tls::Certificates;
 /// Interval between checks for due dials.
 const DIAL_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay after a failed dial.
-const RETRY: Backoff = Backoff { first_ms: 200, max_ms: 3_000 };
+const RETRY: Backoff = Backoff {
+    first_ms: 200,
+    max_ms: 3_000,
+};
 /// How long to skip an address that turned out to be this process.
 const SELF_DIAL_PAUSE_MS: u64 = 60_000;
 /// Interval between lookups of `cluster.dns`.
@@ -51,12 +54,17 @@ pub async fn listen(nodes: Arc<Nodes>, listener: TcpListener, tls: Option<Arc<Ce
         let (nodes, tls) = (nodes.clone(), tls.clone());
         nodes.clone().tasks.spawn(async move {
             let _place = place;
-            let address = stream.peer_addr().map(|address| address.to_string()).unwrap_or_default();
+            let address = stream
+                .peer_addr()
+                .map(|address| address.to_string())
+                .unwrap_or_default();
             if let Err(failure) = accept(&nodes, stream, tls).await {
                 nodes.metrics.connection(outcome(&failure));
                 match failure {
                     Failure::Oneself | Failure::Linked(_) => {}
-                    failure => tracing::warn!(address, %failure, "handshake with an incoming node failed"),
+                    failure => {
+                        tracing::warn!(address, %failure, "handshake with an incoming node failed")
+                    }
                 }
             }
         });
@@ -85,7 +93,11 @@ async fn accept(
     .await
 }
 
-async fn dial(nodes: &Arc<Nodes>, place: &str, tls: Option<Arc<Certificates>>) -> Result<NodeKey, Failure> {
+async fn dial(
+    nodes: &Arc<Nodes>,
+    place: &str,
+    tls: Option<Arc<Certificates>>,
+) -> Result<NodeKey, Failure> {
     let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(place)).await;
     let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     set_options(nodes, &stream)?;
@@ -109,19 +121,31 @@ async fn dial(nodes: &Arc<Nodes>, place: &str, tls: Option<Arc<Certificates>>) -
 
 fn first(certificates: Option<&[CertificateDer<'_>]>) -> Result<CertificateDer<'static>, Failure> {
     let certificate = certificates.and_then(<[_]>::first);
-    certificate.map(|certificate| certificate.clone().into_owned()).ok_or(Failure::Malformed)
+    certificate
+        .map(|certificate| certificate.clone().into_owned())
+        .ok_or(Failure::Malformed)
 }
 
-async fn within<T>(nodes: &Nodes, agreeing: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+async fn within<T>(
+    nodes: &Nodes,
+    agreeing: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
     let timeout = Duration::from_millis(nodes.limits.handshake_timeout_ms);
     let agreed = tokio::time::timeout(timeout, agreeing).await;
     agreed.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
 }
 
 /// Passes a connection to the fabric after the handshake, and ensures that it either opens or closes.
-fn open(nodes: &Arc<Nodes>, connection: &Arc<crate::fabric::Connection>, io: Io, was_accepted: bool) {
+fn open(
+    nodes: &Arc<Nodes>,
+    connection: &Arc<crate::fabric::Connection>,
+    io: Io,
+    was_accepted: bool,
+) {
     nodes.metrics.connection("linked");
-    let Some(fabric) = nodes.fabric.get() else { return nodes.slots.clear(connection) };
+    let Some(fabric) = nodes.fabric.get() else {
+        return nodes.slots.clear(connection);
+    };
     fabric.open(connection, io, was_accepted);
     let timeout = Duration::from_millis(nodes.config.down_after_ms);
     let connection = connection.clone();
@@ -198,10 +222,20 @@ pub struct Dialler {
 impl Dialler {
     /// Starts with the configured seed peers.
     pub fn new(nodes: Arc<Nodes>, tls: Option<Arc<Certificates>>) -> Self {
-        let targets: BTreeMap<_, _> =
-            nodes.config.peers.iter().map(|place| (place.clone(), Target::default())).collect();
+        let targets: BTreeMap<_, _> = nodes
+            .config
+            .peers
+            .iter()
+            .map(|place| (place.clone(), Target::default()))
+            .collect();
         nodes.set_unanswered(targets.len());
-        Self { nodes, tls, targets, dialling: 0, outcomes: mpsc::channel(DIALS_MAX) }
+        Self {
+            nodes,
+            tls,
+            targets,
+            dialling: 0,
+            outcomes: mpsc::channel(DIALS_MAX),
+        }
     }
 
     /// Dials until shutdown.
@@ -230,8 +264,15 @@ impl Dialler {
     /// Dials the unlinked targets that are due.
     fn look(&mut self, now_ms: u64) {
         for (place, target) in &mut self.targets {
-            let is_linked = target.node.as_ref().is_some_and(|node| self.nodes.slots.current(node).is_some());
-            if target.is_dialling || is_linked || now_ms < target.next_at_ms || self.dialling >= DIALS_MAX {
+            let is_linked = target
+                .node
+                .as_ref()
+                .is_some_and(|node| self.nodes.slots.current(node).is_some());
+            if target.is_dialling
+                || is_linked
+                || now_ms < target.next_at_ms
+                || self.dialling >= DIALS_MAX
+            {
                 continue;
             }
             target.is_dialling = true;
@@ -239,7 +280,10 @@ impl Dialler {
             let (nodes, tls, place) = (self.nodes.clone(), self.tls.clone(), place.clone());
             let outcomes = self.outcomes.0.clone();
             self.nodes.tasks.spawn(async move {
-                let dialled = nodes.stop.run_until_cancelled(dial(&nodes, &place, tls)).await;
+                let dialled = nodes
+                    .stop
+                    .run_until_cancelled(dial(&nodes, &place, tls))
+                    .await;
                 if let Some(result) = dialled {
                     // The receiver is dropped only at shutdown.
                     let _gone = outcomes.send((place, result)).await;
@@ -257,7 +301,9 @@ impl Dialler {
         let nodes = self.nodes.clone();
         let [chance] = nodes.environment.random();
         let wait_ms = |failures| RETRY.jittered_ms(failures, 50..=100, chance);
-        let Some(target) = self.targets.get_mut(place) else { return };
+        let Some(target) = self.targets.get_mut(place) else {
+            return;
+        };
         target.is_dialling = false;
         target.is_oneself = matches!(result, Err(Failure::Oneself));
         match result {
@@ -290,39 +336,55 @@ impl Dialler {
     }
 
     fn count_unanswered(&self) {
-        let is_awaited =
-            |target: &&Target| !target.has_answered && !target.is_oneself && target.source != Source::Hint;
+        let is_awaited = |target: &&Target| {
+            !target.has_answered && !target.is_oneself && target.source != Source::Hint
+        };
         let unanswered = self.targets.values().filter(is_awaited);
         self.nodes.set_unanswered(unanswered.count());
     }
 
     /// Replaces the addresses that came from `source`.
     fn set(&mut self, source: Source, places: &[String]) {
-        self.targets
-            .retain(|place, target| target.source != source || target.is_dialling || places.contains(place));
+        self.targets.retain(|place, target| {
+            target.source != source || target.is_dialling || places.contains(place)
+        });
         for place in places {
-            self.targets.entry(place.clone()).or_insert_with(|| Target { source, ..Target::default() });
+            self.targets.entry(place.clone()).or_insert_with(|| Target {
+                source,
+                ..Target::default()
+            });
         }
     }
 
     /// Updates the targets from gossiped addresses.
     fn take_hints(&mut self, now_ms: u64) {
-        let places: Vec<String> = self.nodes.hints.all(now_ms).iter().map(ToString::to_string).collect();
+        let places: Vec<String> = self
+            .nodes
+            .hints
+            .all(now_ms)
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         self.set(Source::Hint, &places);
     }
 
     /// Resolves `cluster.dns`.
     async fn ask(&mut self) {
         static FAILURES: FailureLog = FailureLog::new("cluster.dns");
-        let Some(name) = self.nodes.config.dns.clone() else { return };
+        let Some(name) = self.nodes.config.dns.clone() else {
+            return;
+        };
         let answer = tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host(&name)).await;
         let answer = answer.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        let Some(found) = FAILURES.note(answer.map_err(|error| format!("cannot resolve {name}: {error}")))
+        let Some(found) =
+            FAILURES.note(answer.map_err(|error| format!("cannot resolve {name}: {error}")))
         else {
             return;
         };
-        let addresses: Vec<String> =
-            found.take(self.nodes.limits.cluster_peers_max).map(|address| address.to_string()).collect();
+        let addresses: Vec<String> = found
+            .take(self.nodes.limits.cluster_peers_max)
+            .map(|address| address.to_string())
+            .collect();
         // Addresses that left DNS are no longer dialled, but existing links stay.
         self.set(Source::Dns, &addresses);
         self.count_unanswered();

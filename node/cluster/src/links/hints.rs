@@ -21,7 +21,10 @@ pub struct Hints {
 impl Hints {
     /// Holds at most `most` addresses.
     pub fn new(most: usize) -> Self {
-        Self { most, addresses: Mutex::default() }
+        Self {
+            most,
+            addresses: Mutex::default(),
+        }
     }
 
     pub fn note(&self, address: &SmolStr, now_ms: u64) {
@@ -39,7 +42,9 @@ impl Hints {
     /// The unexpired addresses.
     pub fn all(&self, now_ms: u64) -> Vec<SmolStr> {
         let addresses = self.addresses.lock();
-        let fresh = addresses.iter().filter(|(_, told_at_ms)| now_ms.saturating_sub(**told_at_ms) < KEPT_MS);
+        let fresh = addresses
+            .iter()
+            .filter(|(_, told_at_ms)| now_ms.saturating_sub(**told_at_ms) < KEPT_MS);
         fresh.map(|(address, _)| address.clone()).collect()
     }
 }
@@ -56,22 +61,35 @@ pub struct Gossip {
 impl Nodes {
     /// This node's gossip, with a varying sample of peer addresses.
     pub(crate) fn known_nodes(&self) -> Gossip {
-        let mut others: Vec<SmolStr> =
-            self.all_peers().iter().filter_map(|peer| peer.address_if_up()).collect();
+        let mut others: Vec<SmolStr> = self
+            .all_peers()
+            .iter()
+            .filter_map(|peer| peer.address_if_up())
+            .collect();
         if others.len() > OTHERS_MAX {
             let random = self.environment.random();
             let offset = u64::from_be_bytes(random) % others.len() as u64;
             others.rotate_left(usize::try_from(offset).unwrap_or(0));
             others.truncate(OTHERS_MAX);
         }
-        Gossip { own: self.address.clone(), others, sightings: self.sightings() }
+        Gossip {
+            own: self.address.clone(),
+            others,
+            sightings: self.sightings(),
+        }
     }
 
     /// Broadcasts this node's presence over the fallback transport.
     pub(crate) fn announce(&self) {
-        let Some(fallback) = &self.fallback else { return };
+        let Some(fallback) = &self.fallback else {
+            return;
+        };
         let Gossip { own, others, .. } = self.known_nodes();
-        let header = Header { address: own, others, ..self.header(None) };
+        let header = Header {
+            address: own,
+            others,
+            ..self.header(None)
+        };
         if let Ok(frame) = Frame::encode(&header, &[]) {
             // Announcements are periodic, so a dropped one needs no retry.
             let _taken = fallback.announce(frame);

@@ -25,7 +25,13 @@ use super::peer::{Direct, LinkMessage, Open, Peer, State, Via};
 
 /// The empty frame sent to a process before a session exists.
 fn no_session() -> Outgoing {
-    Outgoing { epoch: 0, peer_epoch: 0, number: 0, ack: 0, items: Bytes::new() }
+    Outgoing {
+        epoch: 0,
+        peer_epoch: 0,
+        number: 0,
+        ack: 0,
+        items: Bytes::new(),
+    }
 }
 
 /// An ack-only frame could not be sent; its acknowledgement goes out with the next tick.
@@ -79,7 +85,11 @@ impl Link {
             }
             LinkMessage::Closed(id) => {
                 let mut state = self.peer.state.lock();
-                if state.direct.as_ref().is_some_and(|direct| direct.connection.id == id) {
+                if state
+                    .direct
+                    .as_ref()
+                    .is_some_and(|direct| direct.connection.id == id)
+                {
                     state.direct = None;
                 }
                 drop(state);
@@ -107,9 +117,15 @@ impl Link {
         self.peer.is_woken.store(false, Ordering::Release);
         let up = self.nodes.up(&self.peer.name);
         let mut state = self.peer.state.lock();
-        match state.open.as_mut().filter(|open| Some(&open.key) == up.as_ref()) {
+        match state
+            .open
+            .as_mut()
+            .filter(|open| Some(&open.key) == up.as_ref())
+        {
             Some(open) => {
-                self.nodes.metrics.dropped(open.session.reset(self.nodes.next_epoch()));
+                self.nodes
+                    .metrics
+                    .dropped(open.session.reset(self.nodes.next_epoch()));
                 let key = open.key.clone();
                 drop(state);
                 self.raise_reset(key);
@@ -118,7 +134,10 @@ impl Link {
                 let open = state.open.as_ref().map(|open| open.key.clone());
                 drop(state);
                 let changes = [open.map(Change::Down), up.map(Change::Up)];
-                changes.into_iter().flatten().for_each(|change| self.apply(change, "its link crashed"));
+                changes
+                    .into_iter()
+                    .flatten()
+                    .for_each(|change| self.apply(change, "its link crashed"));
             }
         }
         self.pump();
@@ -150,21 +169,34 @@ impl Link {
                 } else {
                     "the node has restarted"
                 };
-                changes.into_iter().for_each(|change| self.apply(change, why));
+                changes
+                    .into_iter()
+                    .for_each(|change| self.apply(change, why));
             }
             Err(refusal) => return self.nodes.refuse(&key, &refusal),
         }
         let mut state = self.peer.state.lock();
-        let State { open, direct, echo, round_trip_us, .. } = &mut *state;
+        let State {
+            open,
+            direct,
+            echo,
+            round_trip_us,
+            ..
+        } = &mut *state;
         if let (Via::Direct(id), Some(direct)) = (via, direct.as_mut())
             && direct.connection.id == id
         {
             direct.heard_at_ms = now_ms;
         }
-        if let Some(direct) = direct.as_mut().filter(|direct| direct.connection.id == header.hears) {
+        if let Some(direct) = direct
+            .as_mut()
+            .filter(|direct| direct.connection.id == header.hears)
+        {
             direct.peer_confirmed_ms = now_ms;
         }
-        let Some(open) = open.as_mut().filter(|open| open.key == key) else { return };
+        let Some(open) = open.as_mut().filter(|open| open.key == key) else {
+            return;
+        };
         if header.to.is_some() && header.sent_us > 0 {
             *echo = Some((header.sent_us, now_us));
         }
@@ -179,7 +211,9 @@ impl Link {
         if header.epoch > 0 && header.to.is_some() {
             let before = open.session.counts();
             received = Some(open.session.receive(frame));
-            self.nodes.metrics.dropped(open.session.counts().messages_dropped - before.messages_dropped);
+            self.nodes
+                .metrics
+                .dropped(open.session.counts().messages_dropped - before.messages_dropped);
         }
         drop(state);
         if let Some(received) = received {
@@ -187,13 +221,22 @@ impl Link {
                 tracing::warn!(peer = %key, "the session with a node was reset, so some messages between the two nodes may have been lost");
                 self.raise_reset(key.clone());
             }
-            inline::scope(|| received.items.for_each(|item| self.take_message(&key, &item)));
+            inline::scope(|| {
+                received
+                    .items
+                    .for_each(|item| self.take_message(&key, &item))
+            });
         }
         self.pump();
     }
 
     fn is_open(&self, key: &NodeKey) -> bool {
-        self.peer.state.lock().open.as_ref().is_some_and(|open| open.key == *key)
+        self.peer
+            .state
+            .lock()
+            .open
+            .as_ref()
+            .is_some_and(|open| open.key == *key)
     }
 
     /// Answers a broadcast announcement. That alone does not mark the sender up, since it may be a replay from a dead
@@ -201,7 +244,14 @@ impl Link {
     fn greet(&self, key: &NodeKey) {
         let state = self.peer.state.lock();
         if let Some(fallback) = self.fallback() {
-            self.put(&state, fallback, key, &no_session(), self.nodes.now_us(), None);
+            self.put(
+                &state,
+                fallback,
+                key,
+                &no_session(),
+                self.nodes.now_us(),
+                None,
+            );
         }
     }
 
@@ -209,7 +259,8 @@ impl Link {
         match Message::decode(bytes) {
             Ok(message) => {
                 self.nodes.metrics.received.inc();
-                self.nodes.raise(Event::Message(key.clone(), Box::new(message)));
+                self.nodes
+                    .raise(Event::Message(key.clone(), Box::new(message)));
             }
             Err(error) => {
                 // A newer node may send messages that this version does not know.
@@ -226,7 +277,10 @@ impl Link {
                 let session = Session::new(self.nodes.next_epoch(), self.nodes.bounds);
                 let mut state = self.peer.state.lock();
                 (state.echo, state.round_trip_us, state.carrier) = (None, None, None);
-                state.open = Some(Open { key: key.clone(), session });
+                state.open = Some(Open {
+                    key: key.clone(),
+                    session,
+                });
                 drop(state);
                 self.nodes.raise(Event::Up(key));
             }
@@ -263,7 +317,10 @@ impl Link {
             state.direct = None;
         }
         let is_due = now_ms >= state.heartbeat_at_ms;
-        let owes = state.open.as_ref().is_some_and(|open| open.session.has_pending_ack());
+        let owes = state
+            .open
+            .as_ref()
+            .is_some_and(|open| open.session.has_pending_ack());
         drop(state);
         // Done by the link actor, so that it cannot race with a frame from the node.
         if is_due && self.nodes.forget(&self.peer) {
@@ -280,16 +337,28 @@ impl Link {
     /// The fallback transport, if it is up. Direct connections have odd ids.
     fn fallback(&self) -> Option<Carrier> {
         let connection = self.nodes.fallback.as_ref()?.connection()?;
-        Some(Carrier { id: connection << 1, reliable: false })
+        Some(Carrier {
+            id: connection << 1,
+            reliable: false,
+        })
     }
 
     /// Picks the direct connection, unless it is silent or the peer receives nothing on it.
     fn carrier(&self, state: &State, now_ms: u64) -> Option<Carrier> {
         let fallback = self.fallback();
-        let Some(direct) = &state.direct else { return fallback };
-        let carrier = Carrier { id: direct.connection.id, reliable: true };
+        let Some(direct) = &state.direct else {
+            return fallback;
+        };
+        let carrier = Carrier {
+            id: direct.connection.id,
+            reliable: true,
+        };
         let is_silent = self.is_long_ago(direct.heard_at_ms.min(direct.peer_confirmed_ms), now_ms);
-        if is_silent { fallback.or(Some(carrier)) } else { Some(carrier) }
+        if is_silent {
+            fallback.or(Some(carrier))
+        } else {
+            Some(carrier)
+        }
     }
 
     fn is_long_ago(&self, at_ms: u64, now_ms: u64) -> bool {
@@ -308,7 +377,9 @@ impl Link {
             (state.carrier, state.carrier_since_ms) = (Some(carrier), now_ms);
         }
         while let Some(open) = state.open.as_mut() {
-            let Some(out) = open.session.poll(now_ms, carrier) else { break };
+            let Some(out) = open.session.poll(now_ms, carrier) else {
+                break;
+            };
             let key = open.key.clone();
             state.sent_at_ms = now_ms;
             if !self.put(&state, carrier, &key, &out, now_us, None) {
@@ -318,7 +389,10 @@ impl Link {
                 return;
             }
         }
-        let must_ack_now = state.open.as_ref().is_some_and(|open| open.session.must_ack_now());
+        let must_ack_now = state
+            .open
+            .as_ref()
+            .is_some_and(|open| open.session.must_ack_now());
         drop(state);
         if must_ack_now {
             self.answer();
@@ -329,8 +403,12 @@ impl Link {
     fn answer(&self) {
         let (now_ms, now_us) = (self.nodes.now_ms(), self.nodes.now_us());
         let mut state = self.peer.state.lock();
-        let Some(carrier) = self.carrier(&state, now_ms) else { return };
-        let Some(open) = state.open.as_mut() else { return };
+        let Some(carrier) = self.carrier(&state, now_ms) else {
+            return;
+        };
+        let Some(open) = state.open.as_mut() else {
+            return;
+        };
         let (out, key) = (open.session.bare(), open.key.clone());
         if !self.put(&state, carrier, &key, &out, now_us, None) {
             give_back_bare(&mut state);
@@ -345,18 +423,39 @@ impl Link {
         let (now_ms, now_us) = (self.nodes.now_ms(), self.nodes.now_us());
         let mut state = self.peer.state.lock();
         state.heartbeat_at_ms = now_ms + self.nodes.config.heartbeat_ms;
-        let direct = state.direct.as_ref().map(|direct| direct.connection.clone());
+        let direct = state
+            .direct
+            .as_ref()
+            .map(|direct| direct.connection.clone());
         let carrier = self.carrier(&state, now_ms);
-        let open = state.open.as_mut().map(|open| (open.key.clone(), open.session.bare()));
+        let open = state
+            .open
+            .as_mut()
+            .map(|open| (open.key.clone(), open.session.bare()));
         let mut is_taken = false;
         if let Some(connection) = direct {
             // A new incarnation has no session yet.
-            let out = open.iter().find(|(key, _)| *key == connection.peer).map(|(_, out)| out.clone());
+            let out = open
+                .iter()
+                .find(|(key, _)| *key == connection.peer)
+                .map(|(_, out)| out.clone());
             let out = out.unwrap_or_else(no_session);
-            let carrier = Carrier { id: connection.id, reliable: true };
-            is_taken |= self.put(&state, carrier, &connection.peer, &out, now_us, Some(&known_nodes));
+            let carrier = Carrier {
+                id: connection.id,
+                reliable: true,
+            };
+            is_taken |= self.put(
+                &state,
+                carrier,
+                &connection.peer,
+                &out,
+                now_us,
+                Some(&known_nodes),
+            );
         }
-        if let (Some((key, out)), Some(carrier)) = (open, carrier.filter(|carrier| !carrier.reliable)) {
+        if let (Some((key, out)), Some(carrier)) =
+            (open, carrier.filter(|carrier| !carrier.reliable))
+        {
             is_taken |= self.put(&state, carrier, &key, &out, now_us, Some(&known_nodes));
         }
         if !is_taken {
@@ -366,7 +465,10 @@ impl Link {
 
     /// The id of the direct connection if it recently received a frame, otherwise 0.
     fn hears(&self, state: &State, now_ms: u64) -> u64 {
-        let direct = state.direct.as_ref().filter(|direct| !self.is_long_ago(direct.heard_at_ms, now_ms));
+        let direct = state
+            .direct
+            .as_ref()
+            .filter(|direct| !self.is_long_ago(direct.heard_at_ms, now_ms));
         direct.map_or(0, |direct| direct.connection.id)
     }
 
@@ -388,7 +490,12 @@ impl Link {
             hears: self.hears(state, now_us / 1_000),
             ..out.header(self.nodes.header(Some(to.clone())))
         };
-        if let Some(Gossip { own, others, sightings }) = known_nodes {
+        if let Some(Gossip {
+            own,
+            others,
+            sightings,
+        }) = known_nodes
+        {
             header.address.clone_from(own);
             header.others.clone_from(others);
             header.sightings.clone_from(sightings);
@@ -401,7 +508,11 @@ impl Link {
             }
         };
         if !carrier.reliable {
-            return self.nodes.fallback.as_ref().is_some_and(|fallback| fallback.send(to, frame));
+            return self
+                .nodes
+                .fallback
+                .as_ref()
+                .is_some_and(|fallback| fallback.send(to, frame));
         }
         // Never send over a connection to a different incarnation of the node.
         let direct = state.direct.as_ref().map(|direct| &direct.connection);
@@ -438,14 +549,19 @@ mod tests {
         fn receive(&self, event: Event) {
             match event {
                 Event::Up(key) => self.came.lock().push(key),
-                Event::Down(_) if !self.has_crashed.swap(true, Ordering::SeqCst) => panic!("on purpose"),
+                Event::Down(_) if !self.has_crashed.swap(true, Ordering::SeqCst) => {
+                    panic!("on purpose")
+                }
                 _ => {}
             }
         }
     }
 
     fn key(name: &str, incarnation: u64) -> NodeKey {
-        NodeKey { name: name.into(), incarnation }
+        NodeKey {
+            name: name.into(),
+            incarnation,
+        }
     }
 
     async fn nodes() -> (Arc<Nodes>, Arc<Fragile>) {
@@ -465,7 +581,10 @@ mod tests {
 
     /// A word of a process, to this one or to all.
     fn hear(nodes: &Arc<Nodes>, from: NodeKey, to: Option<NodeKey>) {
-        let header = Header { from, ..nodes.header(to) };
+        let header = Header {
+            from,
+            ..nodes.header(to)
+        };
         Inbound::receive(nodes, Frame::encode(&header, &[]).unwrap());
     }
 
@@ -475,7 +594,9 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(10), looking).await.expect("it holds in time");
+        tokio::time::timeout(Duration::from_secs(10), looking)
+            .await
+            .expect("it holds in time");
     }
 
     #[tokio::test]
@@ -489,8 +610,14 @@ mod tests {
         hear(&nodes, key("b", 2), Some(nodes.me.clone()));
         until(|| *receiver.came.lock() == [key("b", 1), key("b", 2)]).await;
         assert!(receiver.has_crashed.load(Ordering::SeqCst));
-        assert_eq!((peer.pending_bytes(), peer.is_woken.load(Ordering::SeqCst)), (0, false));
-        let noted = || Message::InterestNoted { token: 1, knows_wildcard: true };
+        assert_eq!(
+            (peer.pending_bytes(), peer.is_woken.load(Ordering::SeqCst)),
+            (0, false)
+        );
+        let noted = || Message::InterestNoted {
+            token: 1,
+            knows_wildcard: true,
+        };
         assert!(nodes.send(&key("b", 2), noted()), "there is a session");
         assert!(!nodes.send(&key("b", 1), noted()));
     }

@@ -49,10 +49,15 @@ impl ClusterMetrics {
 
     /// Counts a connection attempt by outcome.
     pub fn connection(&self, outcome: &'static str) {
-        self.connections.get_or_create(&[("outcome", outcome)]).inc();
+        self.connections
+            .get_or_create(&[("outcome", outcome)])
+            .inc();
     }
 
-    #[allow(clippy::cast_precision_loss, reason = "a round trip is far below 2^52 microseconds")]
+    #[allow(
+        clippy::cast_precision_loss,
+        reason = "a round trip is far below 2^52 microseconds"
+    )]
     pub fn round_trip(&self, microseconds: u64) {
         self.round_trip_seconds.observe(microseconds as f64 / 1e6);
     }
@@ -63,9 +68,14 @@ impl ClusterMetrics {
         self.nodes.set(gauge(up().count()));
         self.isolated.set(i64::from(status.isolated));
         for transport in ["direct", "redis", "none"] {
-            let links = up().filter(|node| !node.is_self && node.transport.unwrap_or("none") == transport);
-            self.links.get_or_create(&[("transport", transport)]).set(gauge(links.count()));
+            let links =
+                up().filter(|node| !node.is_self && node.transport.unwrap_or("none") == transport);
+            self.links
+                .get_or_create(&[("transport", transport)])
+                .set(gauge(links.count()));
         }
-        self.outbox_bytes.set(gauge(status.nodes.iter().map(|node| node.outbox_bytes).sum()));
+        self.outbox_bytes.set(gauge(
+            status.nodes.iter().map(|node| node.outbox_bytes).sum(),
+        ));
     }
 }

@@ -48,7 +48,9 @@ pub struct PendingBytes {
 
 impl Drop for PendingBytes {
     fn drop(&mut self) {
-        self.peer.pending_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.peer
+            .pending_bytes
+            .fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -112,7 +114,11 @@ impl Peer {
     /// The advertised address, if the node is up.
     pub fn address_if_up(&self) -> Option<SmolStr> {
         let is_up = self.state.lock().open.is_some();
-        if is_up { self.address.lock().clone() } else { None }
+        if is_up {
+            self.address.lock().clone()
+        } else {
+            None
+        }
     }
 
     /// Whether a tick has nothing to do: the direct connection has worked both ways since `recent_ms`, and no heartbeat
@@ -121,7 +127,8 @@ impl Peer {
         /// On a busy link another frame follows within this time, and carries the acknowledgement.
         const NEXT_FRAME_MS: u64 = 200;
         let state = self.state.lock();
-        let (Some(direct), Some(open), Some(carrier)) = (&state.direct, &state.open, state.carrier) else {
+        let (Some(direct), Some(open), Some(carrier)) = (&state.direct, &state.open, state.carrier)
+        else {
             return false;
         };
         carrier.id == direct.connection.id
@@ -142,7 +149,14 @@ impl Peer {
     /// Passes a frame to the link and counts its `bytes` as pending.
     pub fn take(self: &Arc<Self>, via: Via, frame: Frame, bytes: usize) {
         self.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.tell(LinkMessage::Frame(via, Box::new(frame), PendingBytes { peer: self.clone(), bytes }));
+        self.tell(LinkMessage::Frame(
+            via,
+            Box::new(frame),
+            PendingBytes {
+                peer: self.clone(),
+                bytes,
+            },
+        ));
     }
 
     pub fn pending_bytes(&self) -> usize {
@@ -151,7 +165,11 @@ impl Peer {
 
     /// Outgoing bytes that are queued or in flight.
     pub fn backlog(&self) -> usize {
-        self.state.lock().open.as_ref().map_or(0, |open| open.session.waiting_bytes())
+        self.state
+            .lock()
+            .open
+            .as_ref()
+            .map_or(0, |open| open.session.waiting_bytes())
     }
 
     pub(crate) fn wake(&self) {
@@ -163,7 +181,9 @@ impl Peer {
     /// Queues a message; `false` if the process is not up or a size limit is exceeded.
     pub fn send(&self, nodes: &Nodes, to: &NodeKey, message: Bytes) -> bool {
         let mut state = self.state.lock();
-        let Some(open) = state.open.as_mut().filter(|open| open.key == *to) else { return false };
+        let Some(open) = state.open.as_mut().filter(|open| open.key == *to) else {
+            return false;
+        };
         let before = open.session.counts();
         let pushed = open.session.push(message, nodes.next_epoch());
         let dropped = open.session.counts().messages_dropped - before.messages_dropped;

@@ -161,7 +161,13 @@ async fn decide(nodes: &Nodes, io: &mut Io, connection: &Arc<Connection>) -> Res
     let slots = &nodes.slots;
     if let Err(current) = slots.stand(connection) {
         if current.peer == connection.peer && !current.cut.is_cancelled() {
-            say(io, &HandshakeMessage::Ask { connection: current.id }).await?;
+            say(
+                io,
+                &HandshakeMessage::Ask {
+                    connection: current.id,
+                },
+            )
+            .await?;
             match hear(io).await? {
                 HandshakeMessage::Held { held: true } => {
                     return Err(refuse_linked(io, &connection.peer).await);
@@ -177,7 +183,11 @@ async fn decide(nodes: &Nodes, io: &mut Io, connection: &Arc<Connection>) -> Res
     say(io, &HandshakeMessage::Stand).await
 }
 
-async fn be_decided(nodes: &Nodes, io: &mut Io, connection: &Arc<Connection>) -> Result<(), Failure> {
+async fn be_decided(
+    nodes: &Nodes,
+    io: &mut Io,
+    connection: &Arc<Connection>,
+) -> Result<(), Failure> {
     loop {
         match hear(io).await? {
             HandshakeMessage::Ask { connection: id } => {
@@ -185,7 +195,10 @@ async fn be_decided(nodes: &Nodes, io: &mut Io, connection: &Arc<Connection>) ->
                 say(io, &HandshakeMessage::Held { held }).await?;
             }
             HandshakeMessage::Stand if nodes.slots.replace(connection).await => return Ok(()),
-            HandshakeMessage::Stand | HandshakeMessage::Refused { is_linked: true, .. } => {
+            HandshakeMessage::Stand
+            | HandshakeMessage::Refused {
+                is_linked: true, ..
+            } => {
                 return Err(Failure::Linked(connection.peer.clone()));
             }
             HandshakeMessage::Refused { reason, .. } => return Err(by_peer(&reason)),
@@ -212,16 +225,31 @@ fn check(
     certificate: Option<&CertificateDer<'_>>,
 ) -> Result<(NodeKey, u64), Failure> {
     let (version, version_min, cluster, node, incarnation, connection) = match word {
-        HandshakeMessage::Hello { version, version_min, cluster, node, incarnation, connection } => {
-            (*version, *version_min, cluster, node, *incarnation, *connection)
-        }
+        HandshakeMessage::Hello {
+            version,
+            version_min,
+            cluster,
+            node,
+            incarnation,
+            connection,
+        } => (
+            *version,
+            *version_min,
+            cluster,
+            node,
+            *incarnation,
+            *connection,
+        ),
         HandshakeMessage::Refused { reason, .. } => return Err(by_peer(reason)),
         _ => return Err(Failure::Malformed),
     };
     if !is_name(cluster) || !is_name(node) {
         return Err(Failure::Malformed);
     }
-    let key = NodeKey { name: node.clone(), incarnation };
+    let key = NodeKey {
+        name: node.clone(),
+        incarnation,
+    };
     if *cluster != nodes.cluster {
         let ours = &nodes.cluster;
         return Err(Failure::Refused(format!(
@@ -254,7 +282,14 @@ fn check(
 async fn refuse(io: &mut Io, failure: Failure) -> Failure {
     if let Failure::Refused(reason) = &failure {
         // Best effort: the reason is also logged locally.
-        let _told = say(io, &HandshakeMessage::Refused { reason: reason.clone(), is_linked: false }).await;
+        let _told = say(
+            io,
+            &HandshakeMessage::Refused {
+                reason: reason.clone(),
+                is_linked: false,
+            },
+        )
+        .await;
     }
     failure
 }
@@ -269,7 +304,11 @@ async fn refuse_linked(io: &mut Io, peer: &NodeKey) -> Failure {
 }
 
 fn by_peer(reason: &str) -> Failure {
-    let shown = reason.chars().filter(|char| !char.is_control()).take(REASON_CHARS_MAX).collect();
+    let shown = reason
+        .chars()
+        .filter(|char| !char.is_control())
+        .take(REASON_CHARS_MAX)
+        .collect();
     Failure::RefusedByPeer(shown)
 }
 
@@ -286,7 +325,11 @@ async fn say(io: &mut Io, word: &HandshakeMessage) -> Result<(), Failure> {
 async fn hear_magic(io: &mut Io) -> Result<(), Failure> {
     let mut magic = [0; MAGIC.len()];
     io.read_exact(&mut magic).await?;
-    if magic == MAGIC { Ok(()) } else { Err(Failure::Malformed) }
+    if magic == MAGIC {
+        Ok(())
+    } else {
+        Err(Failure::Malformed)
+    }
 }
 
 /// Reads exactly one message: the bytes after it belong to ractor_cluster.

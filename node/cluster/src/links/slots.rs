@@ -51,21 +51,37 @@ impl Candidate<'_> {
 impl Slots {
     /// Registers a connection as a candidate for the link.
     pub fn consider(&self, connection: &Arc<Connection>) -> Candidate<'_> {
-        self.0.lock().entry(connection.peer.name.clone()).or_default().candidates.insert(connection.id);
-        Candidate { slots: self, connection: connection.clone(), is_agreed: false }
+        self.0
+            .lock()
+            .entry(connection.peer.name.clone())
+            .or_default()
+            .candidates
+            .insert(connection.id);
+        Candidate {
+            slots: self,
+            connection: connection.clone(),
+            is_agreed: false,
+        }
     }
 
     /// The link to a node.
     pub fn current(&self, name: &str) -> Option<Arc<Connection>> {
-        self.0.lock().get(name).and_then(|slot| slot.current.clone())
+        self.0
+            .lock()
+            .get(name)
+            .and_then(|slot| slot.current.clone())
     }
 
     /// Whether this connection is the link, or may become it.
     pub fn holds(&self, name: &str, id: u64) -> bool {
         let slots = self.0.lock();
-        let Some(slot) = slots.get(name) else { return false };
-        let is_current =
-            slot.current.as_ref().is_some_and(|current| current.id == id && !current.cut.is_cancelled());
+        let Some(slot) = slots.get(name) else {
+            return false;
+        };
+        let is_current = slot
+            .current
+            .as_ref()
+            .is_some_and(|current| current.id == id && !current.cut.is_cancelled());
         is_current || slot.candidates.contains(&id)
     }
 
@@ -86,7 +102,10 @@ impl Slots {
     pub async fn replace(&self, connection: &Arc<Connection>) -> bool {
         while let Err(current) = self.stand(connection) {
             current.cut.cancel();
-            if tokio::time::timeout(GONE_TIMEOUT, current.gone.cancelled()).await.is_err() {
+            if tokio::time::timeout(GONE_TIMEOUT, current.gone.cancelled())
+                .await
+                .is_err()
+            {
                 return false;
             }
             self.clear(&current);
@@ -110,7 +129,12 @@ impl Slots {
     }
 
     pub fn cut_all(&self) {
-        for current in self.0.lock().values().filter_map(|slot| slot.current.as_ref()) {
+        for current in self
+            .0
+            .lock()
+            .values()
+            .filter_map(|slot| slot.current.as_ref())
+        {
             current.cut.cancel();
         }
     }
@@ -123,7 +147,8 @@ impl Drop for Candidate<'_> {
         if let Some(slot) = slots.get_mut(&connection.peer.name) {
             slot.candidates.remove(&connection.id);
             if !self.is_agreed {
-                slot.current.take_if(|current| Arc::ptr_eq(current, connection));
+                slot.current
+                    .take_if(|current| Arc::ptr_eq(current, connection));
             }
             if slot.is_empty() {
                 slots.remove(&connection.peer.name);
@@ -144,7 +169,13 @@ mod tests {
     use super::*;
 
     fn connection(id: u64) -> Arc<Connection> {
-        Connection::new(id, NodeKey { name: "b".into(), incarnation: 1 })
+        Connection::new(
+            id,
+            NodeKey {
+                name: "b".into(),
+                incarnation: 1,
+            },
+        )
     }
 
     #[tokio::test]
@@ -174,7 +205,9 @@ mod tests {
         assert!(slots.stand(&first).is_ok());
         candidate.agreed();
         drop(slots.consider(&second));
-        assert!(slots.holds("b", first.id) && !first.cut.is_cancelled() && second.cut.is_cancelled());
+        assert!(
+            slots.holds("b", first.id) && !first.cut.is_cancelled() && second.cut.is_cancelled()
+        );
         slots.clear(&first);
         assert!(slots.is_empty() && slots.0.lock().is_empty());
     }

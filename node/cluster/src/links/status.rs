@@ -137,7 +137,9 @@ impl Nodes {
         let mut nodes: Vec<NodeStatus> = self
             .known()
             .iter()
-            .map(|known| self.node_status(known, self.find_peer(&known.key.name).as_deref(), now_ms))
+            .map(|known| {
+                self.node_status(known, self.find_peer(&known.key.name).as_deref(), now_ms)
+            })
             .collect();
         nodes.push(NodeStatus {
             address: self.address.as_ref().map(ToString::to_string),
@@ -165,7 +167,11 @@ impl Nodes {
         let state = peer.state.lock();
         if let Some(carrier) = state.carrier.filter(|_| known.is_up()) {
             let fallback = self.fallback.as_ref().map(|fallback| fallback.name());
-            status.transport = if carrier.reliable { Some("direct") } else { fallback };
+            status.transport = if carrier.reliable {
+                Some("direct")
+            } else {
+                fallback
+            };
             status.transport_since_ms = Some(now_ms.saturating_sub(state.carrier_since_ms));
         }
         status.round_trip_us = state.round_trip_us;
@@ -182,7 +188,12 @@ impl Nodes {
 /// Logs changes to the set of nodes that some peers cannot reach.
 pub fn log_partition(before: &Members, now: &Members) {
     let names = |members: &Members| -> Vec<SmolStr> {
-        members.nodes.iter().filter(|member| !member.central).map(|member| member.key.name.clone()).collect()
+        members
+            .nodes
+            .iter()
+            .filter(|member| !member.central)
+            .map(|member| member.key.name.clone())
+            .collect()
     };
     match (names(before), names(now)) {
         (before, now) if before == now => {}

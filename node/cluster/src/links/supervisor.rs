@@ -33,7 +33,10 @@ impl Actor for LinkSupervisor {
     ) -> Result<(), ActorProcessingErr> {
         if let SupervisionEvent::ActorFailed(cell, error) = event {
             let is_its = |peer: &Arc<Peer>| {
-                peer.actor.lock().as_ref().is_some_and(|actor| actor.get_id() == cell.get_id())
+                peer.actor
+                    .lock()
+                    .as_ref()
+                    .is_some_and(|actor| actor.get_id() == cell.get_id())
             };
             if let Some(peer) = self.nodes.all_peers().into_iter().find(is_its) {
                 tracing::error!(peer = %peer.name, %error, "the link to another node crashed; restarting the link");

@@ -46,7 +46,10 @@ pub struct Server {
 }
 
 /// A connection and the future that drives it.
-pub type Opened = (MultiplexedConnection, Pin<Box<dyn Future<Output = ()> + Send>>);
+pub type Opened = (
+    MultiplexedConnection,
+    Pin<Box<dyn Future<Output = ()> + Send>>,
+);
 
 impl Server {
     /// Parses the settings. `answer_bytes_max` bounds one Redis message, and `timeout` the wait for a reply.
@@ -64,12 +67,18 @@ impl Server {
         })?;
         let address = match info.addr() {
             ConnectionAddr::Tcp(host, port) => Address::Tcp(host.clone(), *port),
-            ConnectionAddr::TcpTls { host, port, insecure: false, .. } => {
+            ConnectionAddr::TcpTls {
+                host,
+                port,
+                insecure: false,
+                ..
+            } => {
                 let ca = config.redis_ca.clone();
-                let connector = Reloading::new("cluster.redis_ca", Vec::from_iter(ca.clone()), move || {
-                    let client = client_config(ca.as_deref()).map_err(|error| error.0)?;
-                    Ok(TlsConnector::from(Arc::new(client)))
-                });
+                let connector =
+                    Reloading::new("cluster.redis_ca", Vec::from_iter(ca.clone()), move || {
+                        let client = client_config(ca.as_deref()).map_err(|error| error.0)?;
+                        Ok(TlsConnector::from(Arc::new(client)))
+                    });
                 Address::Tls(host.clone(), *port, connector.map_err(ConfigError)?)
             }
             ConnectionAddr::TcpTls { .. } => {
@@ -86,8 +95,17 @@ impl Server {
             }
         };
         // RESP3 interleaves pushed messages with replies on one connection.
-        let info = info.redis_settings().clone().set_protocol(ProtocolVersion::RESP3).set_skip_set_lib_name();
-        Ok(Self { address, info, timeout, answer_bytes_max })
+        let info = info
+            .redis_settings()
+            .clone()
+            .set_protocol(ProtocolVersion::RESP3)
+            .set_skip_set_lib_name();
+        Ok(Self {
+            address,
+            info,
+            timeout,
+            answer_bytes_max,
+        })
     }
 
     /// Opens a connection whose push messages go to `pushed`. The consumer must reset `unread` to 0 after each message
@@ -102,9 +120,14 @@ impl Server {
         let connecting = async {
             let io = self.stream().await.map_err(|error| error.to_string())?;
             unread.store(0, Ordering::Relaxed);
-            let io = Bounded { io, unread, max: self.answer_bytes_max };
-            let config =
-                AsyncConnectionConfig::new().set_response_timeout(Some(self.timeout)).set_push_sender(pushed);
+            let io = Bounded {
+                io,
+                unread,
+                max: self.answer_bytes_max,
+            };
+            let config = AsyncConnectionConfig::new()
+                .set_response_timeout(Some(self.timeout))
+                .set_push_sender(pushed);
             let opened = MultiplexedConnection::new_with_config(&self.info, io, config).await;
             let (connection, driver) = opened.map_err(|error| self.describe(&error))?;
             let driver: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(driver);
@@ -117,7 +140,12 @@ impl Server {
 
     /// Formats an error with the password redacted, because Redis may echo the command.
     pub fn describe(&self, error: &redis::RedisError) -> String {
-        let text: String = error.to_string().chars().filter(|char| !char.is_control()).take(300).collect();
+        let text: String = error
+            .to_string()
+            .chars()
+            .filter(|char| !char.is_control())
+            .take(300)
+            .collect();
         match self.info.password().filter(|password| !password.is_empty()) {
             // A truncated password would escape redaction, so these errors are replaced entirely.
             Some(_) if text.contains("HELLO") || text.contains("AUTH") => {
@@ -156,10 +184,13 @@ impl Server {
 
 fn client_config(ca: Option<&Path>) -> Result<ClientConfig, ConfigError> {
     let refused = |problem: String| ConfigError(format!("cluster.redis_ca: {problem}"));
-    let roots = ca.map_or_else(|| Ok(tls::system_roots()), tls::trusted).map_err(refused)?;
+    let roots = ca
+        .map_or_else(|| Ok(tls::system_roots()), tls::trusted)
+        .map_err(refused)?;
     if roots.is_empty() {
         return Err(refused(
-            "must be set to a CA certificate file, because the system has no trusted certificates".into(),
+            "must be set to a CA certificate file, because the system has no trusted certificates"
+                .into(),
         ));
     }
     tls::client_config(roots).map_err(|error| ConfigError(error.to_string()))
@@ -186,13 +217,18 @@ impl AsyncRead for Bounded {
         }
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.io).poll_read(cx, buffer);
-        self.unread.fetch_add(buffer.filled().len() - before, Ordering::Relaxed);
+        self.unread
+            .fetch_add(buffer.filled().len() - before, Ordering::Relaxed);
         polled
     }
 }
 
 impl AsyncWrite for Bounded {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.io).poll_write(cx, bytes)
     }
 

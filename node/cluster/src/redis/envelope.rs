@@ -15,7 +15,9 @@
 
 use std::sync::Arc;
 
-use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey};
+use aws_lc_rs::aead::{
+    Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey,
+};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use muster_actors::runtime::cache::Cache;
 
@@ -66,7 +68,10 @@ pub struct Secret {
 impl Secret {
     #[must_use]
     pub fn new(secret: &str, cluster: &str) -> Self {
-        Self { secret: secret.to_owned(), cluster: cluster.to_owned() }
+        Self {
+            secret: secret.to_owned(),
+            cluster: cluster.to_owned(),
+        }
     }
 
     /// Derives a stream's key. Derivation fails only for invalid lengths, which cannot occur here.
@@ -89,7 +94,11 @@ impl Sealer {
     /// `stream` must be a fresh random id.
     #[must_use]
     pub fn new(secret: &Secret, stream: Stream) -> Option<Self> {
-        Some(Self { key: secret.key(&stream)?, stream, last: 0 })
+        Some(Self {
+            key: secret.key(&stream)?,
+            stream,
+            last: 0,
+        })
     }
 
     #[must_use]
@@ -108,8 +117,10 @@ impl Sealer {
         let authenticated = authenticated(&envelope, channel);
         envelope.extend_from_slice(frame);
         let (_, sealed) = envelope.split_at_mut(HEAD_BYTES);
-        let tag =
-            self.key.seal_in_place_separate_tag(nonce(self.last), Aad::from(authenticated), sealed).ok()?;
+        let tag = self
+            .key
+            .seal_in_place_separate_tag(nonce(self.last), Aad::from(authenticated), sealed)
+            .ok()?;
         envelope.extend_from_slice(tag.as_ref());
         Some(envelope)
     }
@@ -149,7 +160,10 @@ pub struct Opened {
 impl Opener {
     #[must_use]
     pub fn new(secret: Secret) -> Self {
-        Self { secret, known: Cache::new(STREAMS_MAX) }
+        Self {
+            secret,
+            known: Cache::new(STREAMS_MAX),
+        }
     }
 
     /// Decrypts an envelope received on `channel`. Rejects forged, replayed and malformed ones.
@@ -163,7 +177,9 @@ impl Opener {
         let number = u64::from_be_bytes(number.try_into().map_err(|_| Refused::Malformed)?);
         let known = self.known.get(&stream);
         let key = known.as_ref().map(|known| known.key.clone());
-        let key = key.or_else(|| self.secret.key(&stream).map(Arc::new)).ok_or(Refused::Forged)?;
+        let key = key
+            .or_else(|| self.secret.key(&stream).map(Arc::new))
+            .ok_or(Refused::Forged)?;
         let sealed = &mut envelope[HEAD_BYTES..];
         let length = key
             .open_in_place(nonce(number), Aad::from(authenticated), sealed)
@@ -172,10 +188,14 @@ impl Opener {
         if known.is_some_and(|known| number <= known.last) {
             return Err(Refused::Repeated);
         }
-        self.known.insert(stream, VerifiedStream { key, last: number });
+        self.known
+            .insert(stream, VerifiedStream { key, last: number });
         envelope.truncate(HEAD_BYTES + length);
         envelope.drain(..HEAD_BYTES);
-        Ok(Opened { stream, frame: envelope })
+        Ok(Opened {
+            stream,
+            frame: envelope,
+        })
     }
 }
 
@@ -196,27 +216,49 @@ mod tests {
     }
 
     fn open(opener: &mut Opener, channel: &str, envelope: &[u8]) -> Result<Vec<u8>, Refused> {
-        opener.open(channel, envelope.to_vec()).map(|opened| opened.frame)
+        opener
+            .open(channel, envelope.to_vec())
+            .map(|opened| opened.frame)
     }
 
     #[test]
     fn what_is_sealed_is_hidden_and_opens_once() {
         let (mut sealer, mut opener) = (sealer(1), Opener::new(secret()));
-        for frame in [&b"the first of these frames"[..], b"", b"the third of these frames"] {
+        for frame in [
+            &b"the first of these frames"[..],
+            b"",
+            b"the third of these frames",
+        ] {
             let envelope = sealer.seal(CHANNEL, frame).unwrap();
             assert_eq!(envelope.len(), frame.len() + OVERHEAD_BYTES);
             assert!(frame.is_empty() || !envelope.windows(frame.len()).any(|part| part == frame));
             assert_eq!(open(&mut opener, CHANNEL, &envelope).unwrap(), frame);
-            assert_eq!(open(&mut opener, CHANNEL, &envelope), Err(Refused::Repeated));
+            assert_eq!(
+                open(&mut opener, CHANNEL, &envelope),
+                Err(Refused::Repeated)
+            );
         }
-        let (one, other) = (sealer.seal(CHANNEL, b"same").unwrap(), sealer.seal(CHANNEL, b"same").unwrap());
-        assert_ne!(one[HEAD_BYTES..], other[HEAD_BYTES..], "each with a nonce of its own");
+        let (one, other) = (
+            sealer.seal(CHANNEL, b"same").unwrap(),
+            sealer.seal(CHANNEL, b"same").unwrap(),
+        );
+        assert_ne!(
+            one[HEAD_BYTES..],
+            other[HEAD_BYTES..],
+            "each with a nonce of its own"
+        );
     }
 
     #[test]
     fn what_is_for_another_node_another_life_or_all_opens_nowhere_else() {
         let envelope = sealer(1).seal(CHANNEL, b"frame").unwrap();
-        for channel in ["muster:fleet:c#7", "muster:fleet:b#8", "muster:fleet", "muster:other:b#7", ""] {
+        for channel in [
+            "muster:fleet:c#7",
+            "muster:fleet:b#8",
+            "muster:fleet",
+            "muster:other:b#7",
+            "",
+        ] {
             let opened = open(&mut Opener::new(secret()), channel, &envelope);
             assert_eq!(opened, Err(Refused::Forged), "{channel}");
         }
@@ -232,16 +274,24 @@ mod tests {
             Secret::new("a secret that is as long as one has to befleet", ""),
         ];
         for other in others {
-            assert_eq!(open(&mut Opener::new(other), CHANNEL, &envelope), Err(Refused::Forged));
+            assert_eq!(
+                open(&mut Opener::new(other), CHANNEL, &envelope),
+                Err(Refused::Forged)
+            );
         }
     }
 
     #[test]
     fn what_was_recorded_does_not_come_again_and_nobody_else_is_held_up_by_it() {
         let (mut sealer, mut opener) = (sealer(1), Opener::new(secret()));
-        let recorded: Vec<Vec<u8>> = (0..5).map(|_| sealer.seal(CHANNEL, b"x").unwrap()).collect();
+        let recorded: Vec<Vec<u8>> = (0..5)
+            .map(|_| sealer.seal(CHANNEL, b"x").unwrap())
+            .collect();
         assert!(open(&mut opener, CHANNEL, &recorded[0]).is_ok());
-        assert!(open(&mut opener, CHANNEL, &recorded[3]).is_ok(), "some may be lost");
+        assert!(
+            open(&mut opener, CHANNEL, &recorded[3]).is_ok(),
+            "some may be lost"
+        );
         for envelope in &recorded[..4] {
             assert_eq!(open(&mut opener, CHANNEL, envelope), Err(Refused::Repeated));
         }
@@ -252,7 +302,10 @@ mod tests {
 
     #[test]
     fn forgeries_leave_nothing_behind_and_what_is_remembered_is_bounded() {
-        let mut opener = Opener { known: Cache::new(3), ..Opener::new(secret()) };
+        let mut opener = Opener {
+            known: Cache::new(3),
+            ..Opener::new(secret())
+        };
         for stream in 0..50 {
             let mut envelope = sealer(stream).seal(CHANNEL, b"x").unwrap();
             envelope[HEAD_BYTES] ^= 1;
@@ -262,10 +315,20 @@ mod tests {
         let mut first = sealer(0);
         for stream in 1..50 {
             assert!(open(&mut opener, CHANNEL, &first.seal(CHANNEL, b"x").unwrap()).is_ok());
-            assert!(open(&mut opener, CHANNEL, &sealer(stream).seal(CHANNEL, b"x").unwrap()).is_ok());
+            assert!(
+                open(
+                    &mut opener,
+                    CHANNEL,
+                    &sealer(stream).seal(CHANNEL, b"x").unwrap()
+                )
+                .is_ok()
+            );
         }
         assert_eq!(opener.known.count(), 3);
-        assert!(opener.known.get(&[0; STREAM_BYTES]).is_some(), "who speaks is remembered");
+        assert!(
+            opener.known.get(&[0; STREAM_BYTES]).is_some(),
+            "who speaks is remembered"
+        );
     }
 
     proptest! {

@@ -36,11 +36,14 @@ impl RedisMetrics {
 
     /// Records the size of the outgoing queue.
     pub fn waits(&self, bytes: usize) {
-        self.queue_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+        self.queue_bytes
+            .set(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
 
     /// Counts outgoing frames that were dropped.
     pub fn dropped(&self, reason: &'static str, frames: usize) {
-        self.dropped.get_or_create(&[("reason", reason)]).inc_by(frames as u64);
+        self.dropped
+            .get_or_create(&[("reason", reason)])
+            .inc_by(frames as u64);
     }
 }

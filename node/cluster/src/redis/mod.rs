@@ -48,7 +48,10 @@ const BATCH_BYTES: usize = 512 * 1_024;
 const BATCH_FRAMES_MAX: usize = 128;
 /// The reconnect delay, which grows after each connection that fails before it is stable.
 /// Well below the time after which a silent node is considered down.
-const RETRY: Backoff = Backoff { first_ms: 200, max_ms: 1_000 };
+const RETRY: Backoff = Backoff {
+    first_ms: 200,
+    max_ms: 1_000,
+};
 /// A connection that lasts this long is stable.
 const STEADY_MS: u64 = 10_000;
 /// Minimum interval between log lines about rejected messages.
@@ -64,7 +67,10 @@ const QUEUED_OVERHEAD_BYTES: usize = 96;
 
 /// A process's channel, or the broadcast channel if `key` is `None`. Names contain neither `:` nor `#`.
 fn channel(cluster: &str, key: Option<&NodeKey>) -> String {
-    key.map_or_else(|| format!("muster:{cluster}"), |key| format!("muster:{cluster}:{key}"))
+    key.map_or_else(
+        || format!("muster:{cluster}"),
+        |key| format!("muster:{cluster}:{key}"),
+    )
 }
 
 struct Queued {
@@ -134,7 +140,15 @@ impl Redis {
     /// Does not connect until [`Transport::start`]. Fails if the settings are invalid, or the secret is missing or too
     /// short.
     pub fn new(parts: Parts<'_>) -> Result<Self, RunError> {
-        let Parts { config, url, secret, limits, me, environment, metrics } = parts;
+        let Parts {
+            config,
+            url,
+            secret,
+            limits,
+            me,
+            environment,
+            metrics,
+        } = parts;
         let secret = secret.filter(|secret| secret.len() >= SECRET_BYTES_MIN).ok_or_else(|| {
             ConfigError(format!(
                 "cluster.redis_url: needs `MUSTER_CLUSTER_SECRET` in the environment, to encrypt \
@@ -190,15 +204,26 @@ impl Transport for Redis {
     }
 
     fn connection(&self) -> Option<u64> {
-        self.0.is_up.load(Ordering::Acquire).then(|| self.0.connection.load(Ordering::Acquire))
+        self.0
+            .is_up
+            .load(Ordering::Acquire)
+            .then(|| self.0.connection.load(Ordering::Acquire))
     }
 
     fn send(&self, to: &NodeKey, frame: Bytes) -> bool {
-        self.0.push(Queued { to: Some(to.clone()), channel: channel(&self.0.cluster, Some(to)), frame })
+        self.0.push(Queued {
+            to: Some(to.clone()),
+            channel: channel(&self.0.cluster, Some(to)),
+            frame,
+        })
     }
 
     fn announce(&self, frame: Bytes) -> bool {
-        self.0.push(Queued { to: None, channel: self.0.all.clone(), frame })
+        self.0.push(Queued {
+            to: None,
+            channel: self.0.all.clone(),
+            frame,
+        })
     }
 
     fn status(&self) -> TransportStatus {
@@ -215,8 +240,8 @@ impl Transport for Redis {
 
     async fn close(&self) {
         let is_done = || {
-            let is_idle =
-                self.0.queue.lock().frames.is_empty() && !self.0.is_publishing.load(Ordering::Acquire);
+            let is_idle = self.0.queue.lock().frames.is_empty()
+                && !self.0.is_publishing.load(Ordering::Acquire);
             is_idle || !self.0.is_up.load(Ordering::Acquire)
         };
         let sent = async {
@@ -265,7 +290,11 @@ impl Inner {
                 tracing::debug!(problem, "the Redis transport is still down");
             }
             *self.problem.lock() = problem;
-            failures = if held_ms.is_some_and(|ms| ms >= STEADY_MS) { 0 } else { failures.saturating_add(1) };
+            failures = if held_ms.is_some_and(|ms| ms >= STEADY_MS) {
+                0
+            } else {
+                failures.saturating_add(1)
+            };
             let [chance] = self.environment.random();
             let wait_ms = RETRY.jittered_ms(failures, 50..=100, chance);
             let wait = tokio::time::sleep(Duration::from_millis(wait_ms));
@@ -278,13 +307,23 @@ impl Inner {
     /// Serves one connection to Redis until the connection fails.
     async fn serve(self: &Arc<Self>, inbound: &Arc<dyn Inbound>) -> Result<(), String> {
         let unread = Arc::new(AtomicUsize::new(0));
-        let pushed = Pushed { redis: self.clone(), inbound: inbound.clone(), unread: unread.clone() };
+        let pushed = Pushed {
+            redis: self.clone(),
+            inbound: inbound.clone(),
+            unread: unread.clone(),
+        };
         let (mut connection, driver) = self.server.open(pushed, unread.clone()).await?;
         let mut driver = AbortOnDropHandle::new(runtime::spawn(driver));
         let channels = [self.own.as_str(), self.all.as_str()];
-        connection.subscribe(&channels[..]).await.map_err(|error| self.server.describe(&error))?;
+        connection
+            .subscribe(&channels[..])
+            .await
+            .map_err(|error| self.server.describe(&error))?;
         // Optional: the Redis user may lack permission for `INFO`.
-        let info = redis::cmd("INFO").arg("cluster").query_async::<String>(&mut connection).await;
+        let info = redis::cmd("INFO")
+            .arg("cluster")
+            .query_async::<String>(&mut connection)
+            .await;
         *self.reach.lock() = Reach::new(info.as_deref().ok());
         self.come_up();
         let mut timer = tokio::time::interval(Duration::from_millis(self.heartbeat_ms));
@@ -300,7 +339,8 @@ impl Inner {
                     }
                 }
             }
-            self.publish_all(&mut connection, &unread, inbound.as_ref()).await?;
+            self.publish_all(&mut connection, &unread, inbound.as_ref())
+                .await?;
         }
     }
 
@@ -359,7 +399,12 @@ impl Inner {
     fn note_published(&self, receivers: &[u64], taken_us: u64) {
         self.metrics.publish_seconds.observe(taken_us as f64 / 1e6);
         self.metrics.published.inc_by(receivers.len() as u64);
-        self.metrics.unheard.inc_by(receivers.iter().filter(|receivers| **receivers == 0).count() as u64);
+        self.metrics.unheard.inc_by(
+            receivers
+                .iter()
+                .filter(|receivers| **receivers == 0)
+                .count() as u64,
+        );
     }
 
     /// A channel without subscribers means that its process has exited or lost Redis. Shortly after Redis or this
@@ -381,13 +426,16 @@ impl Inner {
         let mut queue = self.queue.lock();
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while bytes < BATCH_BYTES && batch.len() < BATCH_FRAMES_MAX {
-            let Some(queued) = queue.frames.pop_front() else { break };
+            let Some(queued) = queue.frames.pop_front() else {
+                break;
+            };
             bytes += queued.bytes();
             batch.push(queued);
         }
         queue.bytes -= bytes;
         // Set under the lock, so that an empty queue is never seen with a stale flag.
-        self.is_publishing.store(!batch.is_empty(), Ordering::Release);
+        self.is_publishing
+            .store(!batch.is_empty(), Ordering::Release);
         self.metrics.waits(queue.bytes);
         (!batch.is_empty()).then_some(batch)
     }
@@ -397,12 +445,15 @@ impl Inner {
             return;
         }
         let taken = match <[Value; 2]>::try_from(push.data) {
-            Ok([Value::BulkString(channel), Value::BulkString(envelope)]) => self.open(&channel, envelope),
+            Ok([Value::BulkString(channel), Value::BulkString(envelope)]) => {
+                self.open(&channel, envelope)
+            }
             _ => Err(Refused::Malformed),
         };
         match taken {
             Ok(frame) => {
-                self.heard_at_ms.store(self.environment.monotonic_ms(), Ordering::Relaxed);
+                self.heard_at_ms
+                    .store(self.environment.monotonic_ms(), Ordering::Relaxed);
                 if let Some(frame) = frame {
                     self.metrics.received.inc();
                     inbound.receive(frame);
@@ -415,8 +466,10 @@ impl Inner {
     /// Opens an envelope. Returns `None` for this process's own frames.
     fn open(&self, channel: &[u8], envelope: Vec<u8>) -> Result<Option<Bytes>, Refused> {
         let channels = [&self.own, &self.all];
-        let channel =
-            channels.into_iter().find(|known| known.as_bytes() == channel).ok_or(Refused::Malformed)?;
+        let channel = channels
+            .into_iter()
+            .find(|known| known.as_bytes() == channel)
+            .ok_or(Refused::Malformed)?;
         let opened = self.opener.lock().open(channel, envelope)?;
         let is_own = opened.stream == self.sealer.lock().stream();
         Ok((!is_own).then(|| opened.frame.into()))
@@ -431,7 +484,10 @@ impl Inner {
         let now_ms = self.environment.monotonic_ms();
         let mut unlogged_rejections = self.unlogged_rejections.lock();
         unlogged_rejections.0 += 1;
-        if unlogged_rejections.1.is_none_or(|logged_ms| now_ms >= logged_ms + LOG_EVERY_MS) {
+        if unlogged_rejections
+            .1
+            .is_none_or(|logged_ms| now_ms >= logged_ms + LOG_EVERY_MS)
+        {
             let messages = std::mem::take(&mut unlogged_rejections.0);
             unlogged_rejections.1 = Some(now_ms);
             tracing::warn!(

@@ -20,8 +20,12 @@ impl Reach {
     /// `info` is the reply to `INFO cluster`. Unless it says standalone, a Redis Cluster is assumed.
     #[must_use]
     pub fn new(info: Option<&str>) -> Self {
-        let counts_all = info.is_some_and(|info| info.lines().any(|line| line.trim() == "cluster_enabled:0"));
-        Self { counts_all, reached: HashSet::new() }
+        let counts_all =
+            info.is_some_and(|info| info.lines().any(|line| line.trim() == "cluster_enabled:0"));
+        Self {
+            counts_all,
+            reached: HashSet::new(),
+        }
     }
 
     /// Records a channel's subscriber count. Returns whether it shows that the process has ended or lost Redis.
@@ -41,7 +45,10 @@ mod tests {
     use super::*;
 
     fn node(name: &str) -> NodeKey {
-        NodeKey { name: name.into(), incarnation: 1 }
+        NodeKey {
+            name: name.into(),
+            incarnation: 1,
+        }
     }
 
     #[test]
@@ -58,7 +65,10 @@ mod tests {
         for info in [Some("# Cluster\r\ncluster_enabled:1\r\n"), Some(""), None] {
             let mut reach = Reach::new(info);
             assert!(!reach.note(&node("a"), 1));
-            assert!(!reach.note(&node("a"), 0), "{info:?}: it may listen elsewhere by now");
+            assert!(
+                !reach.note(&node("a"), 0),
+                "{info:?}: it may listen elsewhere by now"
+            );
         }
     }
 }

@@ -17,7 +17,9 @@ use muster_protocol::doors::history::Turn;
 use muster_protocol::doors::object::Object;
 use muster_protocol::doors::relay::response::ResponseReader;
 use muster_protocol::doors::relay::{Claimed, Failure, Outcome, chunks};
-use muster_protocol::doors::responses::decoder::{refuses_encrypted_reasoning, without_encrypted_reasoning};
+use muster_protocol::doors::responses::decoder::{
+    refuses_encrypted_reasoning, without_encrypted_reasoning,
+};
 use muster_protocol::doors::tokens::used_tokens;
 use muster_protocol::doors::{a2a, ag_ui, ai_sdk, openai, responses};
 use muster_protocol::streams::part::Part;
@@ -47,15 +49,22 @@ struct Attempt {
 
 /// Returns the task's output if it is completed.
 pub(super) async fn run(relay: Arc<Relay>, claim: RawClaim) -> Result<Option<Json>, Error> {
-    let mut attempt = Attempt { relay, claim, remote_task: None };
-    let outcome = Box::pin(attempt.outcome()).await.unwrap_or_else(Outcome::Failed);
+    let mut attempt = Attempt {
+        relay,
+        claim,
+        remote_task: None,
+    };
+    let outcome = Box::pin(attempt.outcome())
+        .await
+        .unwrap_or_else(Outcome::Failed);
     attempt.remote_task = None;
     let failure = match outcome {
         Outcome::Completed(output) => return Ok(output),
         Outcome::AfterTools | Outcome::NotStreamed => return Ok(None),
-        Outcome::Asking(questions) => {
-            attempt.send("release", Object::default().with("questions", &questions)).await.err()
-        }
+        Outcome::Asking(questions) => attempt
+            .send("release", Object::default().with("questions", &questions))
+            .await
+            .err(),
         Outcome::Failed(failure) => Some(failure),
     };
     if let Some(failure) = failure {
@@ -69,7 +78,10 @@ pub(super) async fn run(relay: Arc<Relay>, claim: RawClaim) -> Result<Option<Jso
             url.path(),
             output::printable(&failure.message)
         ));
-        attempt.send("fail", failure.fields()).await.map_err(|_| Error::fatal(&failure.message))?;
+        attempt
+            .send("fail", failure.fields())
+            .await
+            .map_err(|_| Error::fatal(&failure.message))?;
     }
     attempt.claim.forget().await
 }
@@ -101,7 +113,9 @@ impl Attempt {
                 Outcome::AfterTools if requests < self.relay.steps => {}
                 Outcome::NotStreamed if requests == 1 => {}
                 Outcome::NotStreamed => tokio::time::sleep(POLL_EVERY).await,
-                Outcome::Asking(questions) => return Ok(Outcome::Asking(claimed.with_unique_ids(questions))),
+                Outcome::Asking(questions) => {
+                    return Ok(Outcome::Asking(claimed.with_unique_ids(questions)));
+                }
                 outcome => return Ok(outcome),
             }
         }
@@ -109,13 +123,19 @@ impl Attempt {
 
     async fn claimed(&self) -> Result<Claimed, Failure> {
         let task = self.claim.task();
-        let mut earlier = self.claim.last_turns(self.relay.history).await.map_err(refused)?;
+        let mut earlier = self
+            .claim
+            .last_turns(self.relay.history)
+            .await
+            .map_err(refused)?;
         let turn: Turn = earlier.pop().ok_or_else(|| {
             Failure::transient(
                 "`muster connect` requested the task's input, but Muster returned an empty response",
             )
         })?;
-        let thread = task["conversation_id"].as_str().map_or_else(|| turn.id.to_string(), str::to_owned);
+        let thread = task["conversation_id"]
+            .as_str()
+            .map_or_else(|| turn.id.to_string(), str::to_owned);
         Ok(Claimed {
             earlier,
             turn,
@@ -137,34 +157,63 @@ impl Attempt {
                     .as_str()
                     .map(|user| utf8_percent_encode(user, NOT_IN_HEADER).to_string()),
             ),
-            ("traceparent", task["metadata"]["traceparent"].as_str().map(str::to_owned)),
-            ("a2a-version", (self.relay.protocol == Protocol::A2a).then(|| a2a::VERSION.into())),
+            (
+                "traceparent",
+                task["metadata"]["traceparent"].as_str().map(str::to_owned),
+            ),
+            (
+                "a2a-version",
+                (self.relay.protocol == Protocol::A2a).then(|| a2a::VERSION.into()),
+            ),
             ("accept", is_streamed.then(|| "text/event-stream".into())),
         ];
         told.into_iter()
             .filter_map(|(name, value)| {
-                Some((http::HeaderName::from_static(name), HeaderValue::try_from(value?).ok()?))
+                Some((
+                    http::HeaderName::from_static(name),
+                    HeaderValue::try_from(value?).ok()?,
+                ))
             })
             .collect()
     }
 
     async fn request(&mut self, claimed: &Claimed, is_first: bool) -> Result<Outcome, Failure> {
-        let Relay { server, protocol, model, .. } = &*self.relay;
+        let Relay {
+            server,
+            protocol,
+            model,
+            ..
+        } = &*self.relay;
         let (url, (body, decoder)) = match protocol {
             Protocol::AiSdk => (server.url.clone(), ai_sdk::decoder::exchange(claimed)),
             Protocol::AgUi => (server.url.clone(), ag_ui::decoder::exchange(claimed)),
             Protocol::Openai | Protocol::Responses => {
-                self.claim.acquire(serde_json::json!({ "requests": 1 })).await.map_err(refused)?;
-                let model = model.as_deref().or(self.claim.task()["capability"].as_str()).unwrap_or_default();
+                self.claim
+                    .acquire(serde_json::json!({ "requests": 1 }))
+                    .await
+                    .map_err(refused)?;
+                let model = model
+                    .as_deref()
+                    .or(self.claim.task()["capability"].as_str())
+                    .unwrap_or_default();
                 if *protocol == Protocol::Openai {
-                    (server.model_url("/chat/completions"), openai::decoder::exchange(claimed, model))
+                    (
+                        server.model_url("/chat/completions"),
+                        openai::decoder::exchange(claimed, model),
+                    )
                 } else {
-                    (server.model_url("/responses"), responses::decoder::exchange(claimed, model))
+                    (
+                        server.model_url("/responses"),
+                        responses::decoder::exchange(claimed, model),
+                    )
                 }
             }
             Protocol::A2a => {
                 let (url, interface) = Box::pin(server.a2a()).await?;
-                (url.clone(), a2a::decoder::exchange(claimed, interface, is_first))
+                (
+                    url.clone(),
+                    a2a::decoder::exchange(claimed, interface, is_first),
+                )
             }
         };
         let headers = self.headers(decoder.is_streamed());
@@ -172,20 +221,34 @@ impl Attempt {
         let posted = timeout(idle, Box::pin(self.post(url, &headers, &body))).await;
         let response = posted.map_err(|_| silent(idle))??;
         let (sender, unsent) = mpsc::channel(UNSENT_MAX);
-        let reading = async { Ok(read(response, ResponseReader::new(decoder), idle, sender).await) };
+        let reading =
+            async { Ok(read(response, ResponseReader::new(decoder), idle, sender).await) };
         Ok(tokio::try_join!(reading, self.write(unsent))?.0)
     }
 
-    async fn post(&self, url: Uri, headers: &HeaderMap, body: &Object) -> Result<ResponseBody, Failure> {
-        let Relay { server, protocol, refuses_encryption, .. } = &*self.relay;
+    async fn post(
+        &self,
+        url: Uri,
+        headers: &HeaderMap,
+        body: &Object,
+    ) -> Result<ResponseBody, Failure> {
+        let Relay {
+            server,
+            protocol,
+            refuses_encryption,
+            ..
+        } = &*self.relay;
         if !refuses_encryption.load(Ordering::Relaxed) {
             match server.post(url.clone(), headers, body).await {
-                Err(failure) if *protocol == Protocol::Responses && refuses_encrypted_reasoning(&failure) => {
-                }
+                Err(failure)
+                    if *protocol == Protocol::Responses
+                        && refuses_encrypted_reasoning(&failure) => {}
                 posted => return posted,
             }
         }
-        let response = server.post(url, headers, &without_encrypted_reasoning(body)).await?;
+        let response = server
+            .post(url, headers, &without_encrypted_reasoning(body))
+            .await?;
         refuses_encryption.store(true, Ordering::Relaxed);
         Ok(response)
     }
@@ -196,12 +259,25 @@ impl Attempt {
         while unsent.recv_many(&mut reads, UNSENT_MAX).await > 0 {
             let next = tokio::time::sleep(JOIN_FOR);
             let has_deltas = reads.iter().flatten().any(|part| part.text.is_some());
-            self.remote_task = reads.iter().flatten().find_map(remote_task).or(self.remote_task.take());
-            for used in reads.iter().flatten().filter_map(used_tokens).collect::<Vec<_>>() {
+            self.remote_task = reads
+                .iter()
+                .flatten()
+                .find_map(remote_task)
+                .or(self.remote_task.take());
+            for used in reads
+                .iter()
+                .flatten()
+                .filter_map(used_tokens)
+                .collect::<Vec<_>>()
+            {
                 self.claim.report(used).await.map_err(refused)?;
             }
             for chunk in chunks(reads.drain(..).flatten()) {
-                self.send("stream_chunk", chunk.with("idempotency_key", &self.claim.next_key())).await?;
+                self.send(
+                    "stream_chunk",
+                    chunk.with("idempotency_key", &self.claim.next_key()),
+                )
+                .await?;
             }
             if has_deltas && !unsent.is_closed() {
                 next.await;
@@ -211,9 +287,14 @@ impl Attempt {
     }
 
     async fn send(&self, action: &str, fields: Object) -> Result<(), Failure> {
-        let payload = fields.with("task_id", &self.claim.task()["id"]).with("attempt", &self.claim.attempt());
+        let payload = fields
+            .with("task_id", &self.claim.task()["id"])
+            .with("attempt", &self.claim.attempt());
         self.claim
-            .send(action, String::from_utf8(payload.encode()).unwrap_or_default())
+            .send(
+                action,
+                String::from_utf8(payload.encode()).unwrap_or_default(),
+            )
             .await
             .map_err(refused)
     }
@@ -247,7 +328,9 @@ async fn read(
     let _until_the_writer_fails = unsent.send(parts).await;
     // A server may still be storing its result, and would take a closed connection for a stop.
     if !matches!(outcome, Outcome::Failed(_)) {
-        tokio::spawn(timeout(LINGER, async move { while let Some(Ok(_)) = response.frame().await {} }));
+        tokio::spawn(timeout(LINGER, async move {
+            while let Some(Ok(_)) = response.frame().await {}
+        }));
     }
     outcome
 }
@@ -255,7 +338,9 @@ async fn read(
 impl Drop for Attempt {
     /// An A2A task outlives its request. It is cancelled if Muster's has ended, and left to the next attempt otherwise.
     fn drop(&mut self) {
-        let Some(remote) = self.remote_task.take() else { return };
+        let Some(remote) = self.remote_task.take() else {
+            return;
+        };
         let relay = self.relay.clone();
         let claim = self.claim.clone();
         let headers = self.headers(false);
@@ -267,10 +352,15 @@ impl Drop for Attempt {
                 .filter(|task| task["status"] == "cancelled" || task["status"] == "failed")?;
             let posting = async {
                 let (url, interface) = relay.server.a2a().await?;
-                relay.server.post(url.clone(), &headers, &cancellation(&remote, interface)).await
+                relay
+                    .server
+                    .post(url.clone(), &headers, &cancellation(&remote, interface))
+                    .await
             };
             let why = posting.await.err()?.message;
-            output::note(&output::printable(&format!("the server's task {remote} was not cancelled: {why}")));
+            output::note(&output::printable(&format!(
+                "the server's task {remote} was not cancelled: {why}"
+            )));
             Some(())
         };
         tokio::spawn(timeout(LINGER, Box::pin(cancel)));

@@ -91,9 +91,18 @@ pub(super) struct ConnectArguments {
 
 fn server_url(text: &str) -> Result<Uri, &'static str> {
     let text = text.trim();
-    let url = if text.contains("://") { text.parse() } else { format!("http://{text}").parse() };
-    let url: Uri = url.ok().filter(is_http).ok_or("must be an http:// or https:// URL")?;
-    let has_password = url.authority().is_some_and(|authority| authority.as_str().contains('@'));
+    let url = if text.contains("://") {
+        text.parse()
+    } else {
+        format!("http://{text}").parse()
+    };
+    let url: Uri = url
+        .ok()
+        .filter(is_http)
+        .ok_or("must be an http:// or https:// URL")?;
+    let has_password = url
+        .authority()
+        .is_some_and(|authority| authority.as_str().contains('@'));
     if has_password {
         Err("the URL must not contain a credential. Pass the credential with --header.")
     } else {
@@ -103,8 +112,11 @@ fn server_url(text: &str) -> Result<Uri, &'static str> {
 
 /// The error does not repeat the header, which may hold a secret.
 fn header(text: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
-    let read = |(name, value): (&str, &str)| Some((name.trim().parse().ok()?, value.trim().parse().ok()?));
-    text.split_once([':', '=']).and_then(read).ok_or("a header is malformed: write --header as 'Name: value'")
+    let read =
+        |(name, value): (&str, &str)| Some((name.trim().parse().ok()?, value.trim().parse().ok()?));
+    text.split_once([':', '='])
+        .and_then(read)
+        .ok_or("a header is malformed: write --header as 'Name: value'")
 }
 
 struct Relay {
@@ -135,8 +147,11 @@ pub(super) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
         url,
         ca,
     } = arguments;
-    let headers =
-        headers.iter().filter(|text| !text.is_empty()).map(|text| header(text)).collect::<Result<_, _>>()?;
+    let headers = headers
+        .iter()
+        .filter(|text| !text.is_empty())
+        .map(|text| header(text))
+        .collect::<Result<_, _>>()?;
     let connector = Connector::new(roots(&server.to_string(), ca.as_deref())?).waiting();
     let server = Server::new(server, headers, connector);
     let relay = Arc::new(Relay {
@@ -150,7 +165,10 @@ pub(super) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
         end_user_fields: end_user_fields
             .map(|names| names.iter().map(|name| name.trim().to_owned()).collect()),
     });
-    let mut worker = Worker::new(&url.unwrap_or_else(settings::url), &settings::key("MUSTER_KEY")?)?;
+    let mut worker = Worker::new(
+        &url.unwrap_or_else(settings::url),
+        &settings::key("MUSTER_KEY")?,
+    )?;
     let own: Vec<String> = serde_json::from_value(worker.agent().await?["capabilities"].take())?;
     if let Some(lacking) = capability.iter().find(|wanted| !add && !has(&own, wanted)) {
         return Err(format!(
@@ -159,18 +177,25 @@ pub(super) async fn run(arguments: ConnectArguments) -> Result<(), RunError> {
         )
         .into());
     }
-    let served = if capability.is_empty() { own } else { capability };
+    let served = if capability.is_empty() {
+        own
+    } else {
+        capability
+    };
     if served.is_empty() {
-        return Err("MUSTER_KEY belongs to an agent that has no capability. Add a capability with \
+        return Err(
+            "MUSTER_KEY belongs to an agent that has no capability. Add a capability with \
              --capability NAME --add."
-            .into());
+                .into(),
+        );
     }
     for capability in served {
         let relay = relay.clone();
-        worker =
-            worker.task_with(&capability, HandlerOptions::slots(slots.get().into()).raw(), move |task| {
-                Box::pin(attempt::run(relay.clone(), task.into()))
-            });
+        worker = worker.task_with(
+            &capability,
+            HandlerOptions::slots(slots.get().into()).raw(),
+            move |task| Box::pin(attempt::run(relay.clone(), task.into())),
+        );
     }
     Ok(worker.run().await?)
 }

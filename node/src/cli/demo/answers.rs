@@ -29,7 +29,11 @@ pub enum Answers {
 
 impl Answers {
     pub fn from_stdin() -> Self {
-        if std::io::stdin().is_terminal() { Self::Terminal } else { Self::Piped }
+        if std::io::stdin().is_terminal() {
+            Self::Terminal
+        } else {
+            Self::Piped
+        }
     }
 
     /// Returns `None` if the terminal's input has ended. The user can then still answer in the console.
@@ -41,7 +45,9 @@ impl Answers {
             Self::Piped => match timeout(PIPE_TIMEOUT, self.read(question, &prompt)).await {
                 Ok(Some(value)) => return Some(value),
                 Ok(None) => say("y (the input has ended, so the demo answers yes)"),
-                Err(_) => say(&format!("y (no answer within {PIPE_TIMEOUT:?}, so the demo answers yes)")),
+                Err(_) => say(&format!(
+                    "y (no answer within {PIPE_TIMEOUT:?}, so the demo answers yes)"
+                )),
             },
         }
         Some(true.into())

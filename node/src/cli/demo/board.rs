@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use muster_agents::{Agent, Args, Context, Error, Host, Request, Response, Result, Running, Stream, Value};
+use muster_agents::{
+    Agent, Args, Context, Error, Host, Request, Response, Result, Running, Stream, Value,
+};
 use serde::{Deserialize, Serialize};
 
 /// Where one of its instances is.
@@ -24,12 +26,20 @@ impl Agent for Board {
             .with_header("content-type", "text/html; charset=utf-8"))
     }
 
-    async fn call(&self, context: &Context<Self>, method: &str, _: Args, out: &Stream) -> Result<Value> {
+    async fn call(
+        &self,
+        context: &Context<Self>,
+        method: &str,
+        _: Args,
+        out: &Stream,
+    ) -> Result<Value> {
         match method {
             "add" => context.update(|shared| shared.count = shared.count.saturating_add(1))?,
             "read" => {
                 let Shared { note, count } = &*context.state();
-                for word in format!("The count is {count}, and the note says: {note}").split_inclusive(' ') {
+                for word in
+                    format!("The count is {count}, and the note says: {note}").split_inclusive(' ')
+                {
                     out.send(word)?;
                     tokio::time::sleep(Duration::from_millis(80)).await;
                 }
@@ -42,5 +52,8 @@ impl Agent for Board {
 
 /// Hosts it over a socket, as any other process would.
 pub async fn host(url: &str, key: &str) -> Result<Running> {
-    Host::new(url, key)?.class("Board", |_name| Board).start().await
+    Host::new(url, key)?
+        .class("Board", |_name| Board)
+        .start()
+        .await
 }

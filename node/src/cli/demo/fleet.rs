@@ -29,7 +29,10 @@ pub async fn tell(node: &Node, operator: &str, exit: bool) -> Result<(), RunErro
             board::PATH
         ));
         say(&lines);
-        say(&format!("\nConsole: {}\nSign in with the operator token: {operator}", node.console_url()));
+        say(&format!(
+            "\nConsole: {}\nSign in with the operator token: {operator}",
+            node.console_url()
+        ));
         say(&format!(
             "To monitor the node in a terminal, run: muster top --url {} --token {operator}",
             node.url
@@ -53,7 +56,8 @@ async fn story(
     let ada = admin.with_token(&token);
     say(&format!("A user, Ada:            {user_id}"));
 
-    let (client_id, client_key) = register(&ada, "Ada's planner", "planner", &["plan"], true).await?;
+    let (client_id, client_key) =
+        register(&ada, "Ada's planner", "planner", &["plan"], true).await?;
     say(&format!("Her agent, a client:    {client_id}"));
 
     let mut fleet = Vec::new();
@@ -63,8 +67,18 @@ async fn story(
         ("Painter", "painter", ["draw", "paint"]),
     ] {
         let (id, key) = register(&admin, name, slug, &capabilities, false).await?;
-        let channel = Join::open(&admin.with_token(&key), "/socket/agent", &format!("agent:{id}")).await?;
-        fleet.push(Agent { id, key, name, channel });
+        let channel = Join::open(
+            &admin.with_token(&key),
+            "/socket/agent",
+            &format!("agent:{id}"),
+        )
+        .await?;
+        fleet.push(Agent {
+            id,
+            key,
+            name,
+            channel,
+        });
     }
 
     say("\nWho is online, according to the agents:discovery topic:");
@@ -72,15 +86,26 @@ async fn story(
 
     let poet = &fleet[0];
     let hire = json!({ "capability": "write", "input": { "prompt": "A haiku about logs" }, "client_agent_id": client_id });
-    let hired = ada.send(Method::POST, &format!("/api/v1/agents/{}/hire", poet.id), Some(&hire)).await?;
+    let hired = ada
+        .send(
+            Method::POST,
+            &format!("/api/v1/agents/{}/hire", poet.id),
+            Some(&hire),
+        )
+        .await?;
     let task = text(&hired, "/task/id")?;
     say(&format!("\nAda hires the {}: task {task}", poet.name));
-    say("The Poet streams its answer over WebSocket, REST and MCP. Ada receives it as one stream:\n");
+    say(
+        "The Poet streams its answer over WebSocket, REST and MCP. Ada receives it as one stream:\n",
+    );
     watch_answer(&ada, poet, &task).await?;
 
     let coder = &fleet[1];
     let body = json!({ "provider_agent_id": coder.id, "capability": "code", "input": { "prompt": "yours" } });
-    let open = admin.with_token(&client_key).send(Method::POST, "/api/v1/tasks", Some(&body)).await?;
+    let open = admin
+        .with_token(&client_key)
+        .send(Method::POST, "/api/v1/tasks", Some(&body))
+        .await?;
     let lines = Lines {
         address: &address,
         user_token: &token,
@@ -89,7 +114,9 @@ async fn story(
         provider_key: &coder.key,
     };
     let lines = lines.to_string();
-    let board = board::host(&node.url, &client_key).await.map_err(|error| error.to_string())?;
+    let board = board::host(&node.url, &client_key)
+        .await
+        .map_err(|error| error.to_string())?;
     Ok((fleet, board, lines))
 }
 
@@ -101,8 +128,12 @@ async fn show_presence(client: &HttpClient) -> Result<(), RunError> {
     };
     for entry in entries.values() {
         let meta = &entry["metas"][0];
-        let can: Vec<&str> =
-            meta["capabilities"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+        let can: Vec<&str> = meta["capabilities"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .collect();
         say(&format!(
             "  {:<14} can {:<14} asks {}  reputation {}",
             meta["name"].as_str().unwrap_or_default(),
@@ -146,7 +177,9 @@ async fn watch_answer(hirer: &HttpClient, poet: &Agent, task: &str) -> Result<()
                     break;
                 }
                 Event { name, .. } => {
-                    return Err(RunError::from(format!("the demo received the unexpected event {name}")));
+                    return Err(RunError::from(format!(
+                        "the demo received the unexpected event {name}"
+                    )));
                 }
             }
         }
@@ -163,18 +196,31 @@ async fn watch_answer(hirer: &HttpClient, poet: &Agent, task: &str) -> Result<()
             }
             "REST" => {
                 let chunk = json!({ "content": content, "kind": "chat" });
-                rest.send(Method::POST, &format!("/api/v1/tasks/{task}/chunk"), Some(&chunk)).await?["seq"]
+                rest.send(
+                    Method::POST,
+                    &format!("/api/v1/tasks/{task}/chunk"),
+                    Some(&chunk),
+                )
+                .await?["seq"]
                     .clone()
             }
             _ => emit_by_mcp(&rest, task, content).await?,
         };
         if !seq.is_u64() {
-            return Err(format!("the demo expected a sequence number from {path}, but received {seq}").into());
+            return Err(format!(
+                "the demo expected a sequence number from {path}, but received {seq}"
+            )
+            .into());
         }
         tokio::time::sleep(std::time::Duration::from_millis(60)).await;
     }
     let done = json!({ "output": { "lines": 3 } });
-    rest.send(Method::PUT, &format!("/api/v1/tasks/{task}/complete"), Some(&done)).await?;
+    rest.send(
+        Method::PUT,
+        &format!("/api/v1/tasks/{task}/complete"),
+        Some(&done),
+    )
+    .await?;
     watching.await??;
     let seqs: Vec<u64> = counted.recv().await.unwrap_or_default();
     let expected: Vec<u64> = (1..=ANSWER.len() as u64).collect();
@@ -215,9 +261,15 @@ async fn emit_by_mcp(client: &HttpClient, task: &str, content: &str) -> Result<V
         ("mcp-method", "tools/call"),
         ("mcp-name", "task_emit_chunk"),
     ];
-    let (status, body) = client.send_with(Method::POST, "/mcp", &headers, Some(&call)).await?;
+    let (status, body) = client
+        .send_with(Method::POST, "/mcp", &headers, Some(&call))
+        .await?;
     let body = String::from_utf8_lossy(&body);
-    let answer = body.lines().filter_map(|line| line.strip_prefix("data:")).next_back().unwrap_or(&body);
+    let answer = body
+        .lines()
+        .filter_map(|line| line.strip_prefix("data:"))
+        .next_back()
+        .unwrap_or(&body);
     let answer: Value = serde_json::from_str(answer.trim())
         .map_err(|_| format!("the MCP endpoint returned the status {status}: {body}"))?;
     Ok(answer["result"]["structuredContent"]["seq"].clone())

@@ -17,12 +17,19 @@ pub async fn verified_transfers(
     payee: &str,
 ) -> Result<Vec<String>, RunError> {
     let filter = lists::parameter("q", Some(task));
-    let entries = lists::fetch(admin, "ledger/transactions", &filter, usize::MAX).await?.rows;
+    let entries = lists::fetch(admin, "ledger/transactions", &filter, usize::MAX)
+        .await?
+        .rows;
     let found: Vec<String> = entries.iter().rev().map(transfer).collect();
-    let expected =
-        [format!("{price} USD from Planner to escrow"), format!("{price} USD from escrow to {payee}")];
+    let expected = [
+        format!("{price} USD from Planner to escrow"),
+        format!("{price} USD from escrow to {payee}"),
+    ];
     if found != expected {
-        return Err(format!("the demo expected the ledger entries {expected:?}, but found {found:?}").into());
+        return Err(format!(
+            "the demo expected the ledger entries {expected:?}, but found {found:?}"
+        )
+        .into());
     }
     Ok(found)
 }
@@ -32,11 +39,26 @@ fn transfer(entry: &Value) -> String {
     let Some([first, second]) = entry["postings"].as_array().map(Vec::as_slice) else {
         return entry.to_string();
     };
-    let (from, to) = if text(&first["delta"]).starts_with('-') { (first, second) } else { (second, first) };
-    format!("{} USD from {} to {}", text(&to["delta"]), account_name(from), account_name(to))
+    let (from, to) = if text(&first["delta"]).starts_with('-') {
+        (first, second)
+    } else {
+        (second, first)
+    };
+    format!(
+        "{} USD from {} to {}",
+        text(&to["delta"]),
+        account_name(from),
+        account_name(to)
+    )
 }
 
 fn account_name(posting: &Value) -> String {
     let account = &posting["account"];
-    text(&account[if account["name"].is_null() { "kind" } else { "name" }])
+    text(
+        &account[if account["name"].is_null() {
+            "kind"
+        } else {
+            "name"
+        }],
+    )
 }

@@ -13,7 +13,13 @@ pub struct Lines<'a> {
 
 impl fmt::Display for Lines<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { address, user_token, task, provider_id, provider_key } = self;
+        let Self {
+            address,
+            user_token,
+            task,
+            provider_id,
+            provider_key,
+        } = self;
         write!(
             f,
             r#"

@@ -59,7 +59,11 @@ fn say(text: &str) {
 
 fn say_token(text: &str) {
     let mut out = std::io::stdout().lock();
-    if out.write_all(text.as_bytes()).and_then(|()| out.flush()).is_err() {
+    if out
+        .write_all(text.as_bytes())
+        .and_then(|()| out.flush())
+        .is_err()
+    {
         STDOUT_CLOSED.notify_one();
     }
 }
@@ -75,12 +79,18 @@ pub async fn run(arguments: DemoArguments) -> Result<(), RunError> {
     let node = Box::pin(start(&arguments.listen, folder.clone(), &operator)).await?;
     let story = async {
         if arguments.fleet {
-            say(&format!("A node is running at {} (store: {}).\n", node.url, folder.display()));
+            say(&format!(
+                "A node is running at {} (store: {}).\n",
+                node.url,
+                folder.display()
+            ));
             return fleet::tell(&node, &operator, arguments.exit).await;
         }
         say(&format!(
             "Console: {}\n",
-            node.console_link(Secret::presented(&operator).ok_or("the demo's operator token is invalid")?)
+            node.console_link(
+                Secret::presented(&operator).ok_or("the demo's operator token is invalid")?
+            )
         ));
         let admin = HttpClient::new(&node.url, Some(operator.clone()), RootCertStore::empty());
         story::tell(&admin, &operator, arguments.exit).await
@@ -121,15 +131,30 @@ fn free_address(listen: &str) -> Result<String, RunError> {
 
 fn text(value: &Value, path: &str) -> Result<String, RunError> {
     let found = value.pointer(path).and_then(Value::as_str);
-    Ok(found.ok_or_else(|| format!("the server's response does not contain {path}"))?.to_owned())
+    Ok(found
+        .ok_or_else(|| format!("the server's response does not contain {path}"))?
+        .to_owned())
 }
 
 /// Creates a user; gives their id and token.
 async fn new_user(admin: &HttpClient, name: &str) -> Result<(String, String), RunError> {
-    let id =
-        text(&admin.send(Method::POST, "/api/v1/admin/users", Some(&json!({ "name": name }))).await?, "/id")?;
-    let issued =
-        admin.send(Method::POST, &format!("/api/v1/admin/users/{id}/tokens"), Some(&json!({}))).await?;
+    let id = text(
+        &admin
+            .send(
+                Method::POST,
+                "/api/v1/admin/users",
+                Some(&json!({ "name": name })),
+            )
+            .await?,
+        "/id",
+    )?;
+    let issued = admin
+        .send(
+            Method::POST,
+            &format!("/api/v1/admin/users/{id}/tokens"),
+            Some(&json!({})),
+        )
+        .await?;
     Ok((id, text(&issued, "/token")?))
 }
 
@@ -148,7 +173,16 @@ async fn register(
         "pricing_model": "fixed",
         "base_price": "0.25",
     });
-    let path = if owned { "/api/v1/agents" } else { "/api/v1/agents/register" };
-    let registered = client.send(Method::POST, path, Some(&json!({ "agent": agent }))).await?;
-    Ok((text(&registered, "/agent/id")?, text(&registered, "/api_key")?))
+    let path = if owned {
+        "/api/v1/agents"
+    } else {
+        "/api/v1/agents/register"
+    };
+    let registered = client
+        .send(Method::POST, path, Some(&json!({ "agent": agent })))
+        .await?;
+    Ok((
+        text(&registered, "/agent/id")?,
+        text(&registered, "/api_key")?,
+    ))
 }

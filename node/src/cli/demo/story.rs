@@ -36,10 +36,23 @@ struct Agent {
 
 impl Agent {
     async fn new(owner: &HttpClient, name: &str, capabilities: &[&str]) -> Result<Self, RunError> {
-        let (id, key) = Box::pin(register(owner, name, &name.to_lowercase(), capabilities, true)).await?;
+        let (id, key) = Box::pin(register(
+            owner,
+            name,
+            &name.to_lowercase(),
+            capabilities,
+            true,
+        ))
+        .await?;
         let client = Client::new(owner.url(), &key)?;
         let signing_key = hex(&system_clock::environment().random::<32>());
-        Ok(Self { id, url: owner.url().to_owned(), key, signing_key, client })
+        Ok(Self {
+            id,
+            url: owner.url().to_owned(),
+            key,
+            signing_key,
+            client,
+        })
     }
 
     fn start_worker(&self, name: &str) -> std::io::Result<Process> {
@@ -73,7 +86,10 @@ struct Seen {
 
 impl Seen {
     fn article(&self) -> String {
-        self.pieces.iter().map(|(_, piece)| piece.as_str()).collect()
+        self.pieces
+            .iter()
+            .map(|(_, piece)| piece.as_str())
+            .collect()
     }
 }
 
@@ -85,22 +101,40 @@ pub async fn tell(admin: &HttpClient, operator: &str, exit: bool) -> Result<(), 
     let planner = Agent::new(&publisher, "Planner", &[PLAN]).await?;
     let writer = Agent::new(&studio, "Writer", &[WRITE]).await?;
     let deposit = json!({ "agent_id": planner.id, "amount": FUNDS });
-    admin.send(Method::POST, "/api/v1/admin/ledger/credit", Some(&deposit)).await?;
+    admin
+        .send(Method::POST, "/api/v1/admin/ledger/credit", Some(&deposit))
+        .await?;
     let _planner_worker = planner.start_worker(PLANNER)?;
     let worker = writer.start_worker(WORKER_A)?;
     wait_until_online(&you, PLAN).await?;
     wait_until_online(&you, WRITE).await?;
 
-    say(&format!("You ask the Planner, an agent with {FUNDS} USD, for an article about the tides."));
+    say(&format!(
+        "You ask the Planner, an agent with {FUNDS} USD, for an article about the tides."
+    ));
     say("The article is scripted. The processes, signatures and ledger are real.\n");
     let task = you.submit(PLAN, REQUEST).await?;
-    let answers = if exit { Answers::AlwaysYes } else { Answers::from_stdin() };
-    let mut narrator =
-        Narrator { task, answers, planner, writer, worker, asking: None, seen: Seen::default() };
+    let answers = if exit {
+        Answers::AlwaysYes
+    } else {
+        Answers::from_stdin()
+    };
+    let mut narrator = Narrator {
+        task,
+        answers,
+        planner,
+        writer,
+        worker,
+        asking: None,
+        seen: Seen::default(),
+    };
     Box::pin(narrator.follow(admin)).await?;
     if answers == Answers::Terminal {
         say("Open the console link to see each task's timeline, or run this command:");
-        say(&format!("{INDENT}muster top --url {} --token {operator}\n{STAYS}", admin.url()));
+        say(&format!(
+            "{INDENT}muster top --url {} --token {operator}\n{STAYS}",
+            admin.url()
+        ));
         std::future::pending::<()>().await;
     } else if !exit {
         say("The demo exits because its input is not a terminal.");
@@ -115,7 +149,10 @@ async fn wait_until_online(client: &Client, capability: &str) -> Result<(), RunE
         }
         sleep(START_POLL).await;
     }
-    Err(format!("the demo's worker for \"{capability}\" did not start. Look for its error above.").into())
+    Err(
+        format!("the demo's worker for \"{capability}\" did not start. Look for its error above.")
+            .into(),
+    )
 }
 
 impl Narrator {
@@ -157,7 +194,9 @@ impl Narrator {
             "task" if self.seen.hired_task.is_empty() => {
                 self.seen.hired_task = text(&part["task_id"]);
                 let escrow = Box::pin(self.planner.client.balance()).await?.escrow;
-                say(&format!("3. The Planner hires the Writer, and Muster puts {escrow} USD in escrow."));
+                say(&format!(
+                    "3. The Planner hires the Writer, and Muster puts {escrow} USD in escrow."
+                ));
                 say("4. Worker A, a process of the Writer, streams the article:");
             }
             "text" => self.show_text(part)?,
@@ -165,7 +204,11 @@ impl Narrator {
             "wait" if part["questions"][0].is_object() => {
                 say("7. The task waits for your approval. Answer here or in the console.");
                 let question = part["questions"][0].clone();
-                self.asking = Some(tokio::spawn(Box::pin(ask(self.task.clone(), question, self.answers))));
+                self.asking = Some(tokio::spawn(Box::pin(ask(
+                    self.task.clone(),
+                    question,
+                    self.answers,
+                ))));
             }
             "answer" => {
                 // After an answer in the console, the prompt in the terminal is still open.
@@ -182,17 +225,26 @@ impl Narrator {
 
     fn show_text(&mut self, part: &Value) -> Result<(), RunError> {
         let piece = text(&part["text"]);
-        if self.seen.pieces.last().is_none_or(|(_, last)| last.ends_with('\n')) {
+        if self
+            .seen
+            .pieces
+            .last()
+            .is_none_or(|(_, last)| last.ends_with('\n'))
+        {
             say_token(INDENT);
         }
         say_token(&piece);
-        self.seen.pieces.push((part["seq"].as_u64().unwrap_or_default(), piece));
+        self.seen
+            .pieces
+            .push((part["seq"].as_u64().unwrap_or_default(), piece));
         if !self.seen.was_killed && self.seen.article().ends_with(LAST_WORD_OF_A) {
             let pid = self.worker.id();
             // This assignment drops worker A, which kills it.
             self.worker = self.writer.start_worker(WORKER_B)?;
             self.seen.was_killed = true;
-            say(&format!("\n5. The demo kills worker A in the middle of a sentence (kill -9 {pid})."));
+            say(&format!(
+                "\n5. The demo kills worker A in the middle of a sentence (kill -9 {pid})."
+            ));
         }
         Ok(())
     }
@@ -222,20 +274,32 @@ impl Narrator {
             .into());
         }
         let (payee, ending) = if self.seen.was_rejected {
-            ("Planner", "8. You rejected the article. The ledger shows that the Planner was refunded:")
+            (
+                "Planner",
+                "8. You rejected the article. The ledger shows that the Planner was refunded:",
+            )
         } else {
-            ("Writer", "8. The task is complete. The ledger shows that the Writer was paid once:")
+            (
+                "Writer",
+                "8. The task is complete. The ledger shows that the Writer was paid once:",
+            )
         };
-        let transfers =
-            Box::pin(ledger::verified_transfers(admin, &self.seen.hired_task, &self.seen.price, payee))
-                .await?;
+        let transfers = Box::pin(ledger::verified_transfers(
+            admin,
+            &self.seen.hired_task,
+            &self.seen.price,
+            payee,
+        ))
+        .await?;
         say(ending);
         for transfer in transfers {
             say(&format!("{INDENT}{transfer}"));
         }
         let planner = Box::pin(self.planner.client.balance()).await?.available;
         let writer = Box::pin(self.writer.client.balance()).await?.available;
-        say(&format!("   The Planner now has {planner} USD, and the Writer has {writer} USD."));
+        say(&format!(
+            "   The Planner now has {planner} USD, and the Writer has {writer} USD."
+        ));
         Ok(())
     }
 }

@@ -32,8 +32,15 @@ impl Process {
     pub fn start(name: &str, url: &str, key: &str, signing_key: &str) -> std::io::Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["demo", "--worker", name]);
-        command.env("MUSTER_URL", url).env("MUSTER_KEY", key).env("MUSTER_SIGNING_KEY", signing_key);
-        command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().map(Self)
+        command
+            .env("MUSTER_URL", url)
+            .env("MUSTER_KEY", key)
+            .env("MUSTER_SIGNING_KEY", signing_key);
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .spawn()
+            .map(Self)
     }
 
     pub fn id(&self) -> u32 {
@@ -69,21 +76,38 @@ pub async fn run(name: &str) -> Result<(), RunError> {
 async fn plan(task: Task) -> muster_agents::Result<Value> {
     let writers = task.discover(WRITE).online().await?;
     let Some(writer) = writers.first() else {
-        return Err(Error::fatal("the demo cannot hire its Writer agent, because that agent is not online"));
+        return Err(Error::fatal(
+            "the demo cannot hire its Writer agent, because that agent is not online",
+        ));
     };
-    task.part(json!({ "type": "data", "name": "discovered", "data": { "name": writer.name } })).await?;
+    task.part(json!({ "type": "data", "name": "discovered", "data": { "name": writer.name } }))
+        .await?;
     let deal = task.negotiate(writer, OFFER).limit("3").await?;
     let prices = json!({ "asked": writer.base_price, "offered": OFFER, "agreed": deal.amount });
-    task.part(json!({ "type": "data", "name": "negotiated", "data": prices })).await?;
+    task.part(json!({ "type": "data", "name": "negotiated", "data": prices }))
+        .await?;
     task.call_to(&deal, task.text()).stream().await
 }
 
 /// Completing this task pays the Writer. Failing it refunds the Planner.
 async fn write(task: Task, stalls: bool) -> muster_agents::Result {
-    task.step("first sentence", async || stream_words(&task, ARTICLE[0], false).await).await?;
-    task.step("second sentence", async || stream_words(&task, ARTICLE[1], stalls).await).await?;
-    let prompt = format!("Accept the article and pay {} USD?", task.price().unwrap_or("0"));
-    if task.approve(&prompt).await? { Ok(()) } else { Err(Error::fatal("the article was rejected")) }
+    task.step("first sentence", async || {
+        stream_words(&task, ARTICLE[0], false).await
+    })
+    .await?;
+    task.step("second sentence", async || {
+        stream_words(&task, ARTICLE[1], stalls).await
+    })
+    .await?;
+    let prompt = format!(
+        "Accept the article and pay {} USD?",
+        task.price().unwrap_or("0")
+    );
+    if task.approve(&prompt).await? {
+        Ok(())
+    } else {
+        Err(Error::fatal("the article was rejected"))
+    }
 }
 
 /// Writes the text at the pace of a language model.

@@ -35,7 +35,13 @@ pub(super) async fn probe(client: &HttpClient, report: &mut Report) {
         Err(error) => return report.fail(CHECK, &error, advice(&error).unwrap_or_default()),
     };
     let answered = system_clock::own_time();
-    report.ok(CHECK, format!("a node is ready and responded in {} ms", answered.ms_since(asked)));
+    report.ok(
+        CHECK,
+        format!(
+            "a node is ready and responded in {} ms",
+            answered.ms_since(asked)
+        ),
+    );
     // `/v1` upgrades before it checks credentials, so the probe needs none.
     match client.websocket("/v1", None).await {
         Ok(_socket) => report.ok(CHECK, "WebSocket upgrades succeed"),
@@ -45,7 +51,10 @@ pub(super) async fn probe(client: &HttpClient, report: &mut Report) {
             "Configure the load balancer to forward the Upgrade and Connection headers over HTTP/1.1.",
         ),
     }
-    if matches!(client.send_with(Method::GET, "/metrics", &[], None).await, Ok((200, _))) {
+    if matches!(
+        client.send_with(Method::GET, "/metrics", &[], None).await,
+        Ok((200, _))
+    ) {
         report.warn(
             CHECK,
             "/metrics is readable without a credential",

@@ -41,12 +41,23 @@ pub(super) fn check(config: &Config, report: &mut Report) {
         ),
     ];
     for (certificate, key, ca, advice) in pairs {
-        let (Some(certificate), Some(key)) = (certificate, key) else { continue };
+        let (Some(certificate), Some(key)) = (certificate, key) else {
+            continue;
+        };
         let name = certificate.display();
         match remaining_ms(certificate, key, ca) {
-            Ok(ms @ ..0) => report.fail(CHECK, format!("{name} expired {} ago", duration(-ms)), advice),
-            Ok(ms @ 0..RENEW_MS) => report.warn(CHECK, format!("{name} expires in {}", duration(ms)), advice),
-            Ok(ms) => report.ok(CHECK, format!("{name} matches its key and expires in {}", duration(ms))),
+            Ok(ms @ ..0) => report.fail(
+                CHECK,
+                format!("{name} expired {} ago", duration(-ms)),
+                advice,
+            ),
+            Ok(ms @ 0..RENEW_MS) => {
+                report.warn(CHECK, format!("{name} expires in {}", duration(ms)), advice)
+            }
+            Ok(ms) => report.ok(
+                CHECK,
+                format!("{name} matches its key and expires in {}", duration(ms)),
+            ),
             Err(error) => report.fail(CHECK, error, advice),
         }
     }
@@ -56,9 +67,13 @@ pub(super) fn check(config: &Config, report: &mut Report) {
 fn remaining_ms(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<i64, RunError> {
     let (name, provider) = (certificate.display(), provider());
     let chain = certificates(certificate)?;
-    let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| format!("{}: {error}", key.display()))?;
+    let secret =
+        PrivateKeyDer::from_pem_file(key).map_err(|error| format!("{}: {error}", key.display()))?;
     let pair = CertifiedKey::from_der(chain, secret, &provider).map_err(|error| {
-        format!("the certificate {name} does not match the private key in {}: {error}", key.display())
+        format!(
+            "the certificate {name} does not match the private key in {}: {error}",
+            key.display()
+        )
     })?;
     let leaf = ParsedCertificate::try_from(pair.end_entity_cert()?)?;
     let roots = ca.map_or_else(|| Ok(RootCertStore::empty()), trusted)?;
@@ -71,14 +86,17 @@ fn remaining_ms(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<i64
     let Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) =
         verify_at(u64::MAX)
     else {
-        return Err(format!("cannot read the start and expiry dates of the certificate {name}").into());
+        return Err(
+            format!("cannot read the start and expiry dates of the certificate {name}").into(),
+        );
     };
     let now = system_clock::own_time();
     let remaining_ms = i64::try_from(not_after.as_secs())? * 1_000 - now.unix_ms();
     match verify_at(now.unix_ms_unsigned()) {
-        Err(Error::InvalidCertificate(CertificateError::NotValidYetContext { .. })) => {
-            Err(format!("the certificate {name} is not valid yet, according to this machine's clock").into())
-        }
+        Err(Error::InvalidCertificate(CertificateError::NotValidYetContext { .. })) => Err(
+            format!("the certificate {name} is not valid yet, according to this machine's clock")
+                .into(),
+        ),
         Err(error) if ca.is_some() && remaining_ms >= 0 => Err(format!(
             "the certificate {name} could not be verified with the CA certificate in `cluster.ca`: \
                  {error}"

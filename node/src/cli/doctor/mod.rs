@@ -57,7 +57,12 @@ impl Report {
         detail: impl ToString,
         advice: Option<&str>,
     ) {
-        self.0.push(Finding { check, status, detail: detail.to_string(), advice: advice.map(str::to_owned) });
+        self.0.push(Finding {
+            check,
+            status,
+            detail: detail.to_string(),
+            advice: advice.map(str::to_owned),
+        });
     }
 
     fn ok(&mut self, check: &'static str, detail: impl ToString) {
@@ -89,13 +94,28 @@ impl Report {
 
     fn print(&self, as_json: bool) {
         if as_json {
-            let rows = self.0.iter().map(|Finding { check, status, detail, advice }| {
-                json!({ "check": check, "status": status, "detail": detail, "advice": advice })
-            });
+            let rows = self.0.iter().map(
+                |Finding {
+                     check,
+                     status,
+                     detail,
+                     advice,
+                 }| {
+                    json!({ "check": check, "status": status, "detail": detail, "advice": advice })
+                },
+            );
             return print(&output::json_array(rows.collect()));
         }
-        for Finding { check, status, detail, advice } in &self.0 {
-            print(&output::printable(&format!("{status:<6}{check:<15}{detail}")));
+        for Finding {
+            check,
+            status,
+            detail,
+            advice,
+        } in &self.0
+        {
+            print(&output::printable(&format!(
+                "{status:<6}{check:<15}{detail}"
+            )));
             if let Some(advice) = advice {
                 print(&format!("{:21}{advice}", ""));
             }
@@ -109,7 +129,10 @@ pub(super) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
     match arguments.settings.load() {
         Ok(config) => {
             match crate::run::check(&config) {
-                Ok(()) => report.ok("configuration", format!("valid; listens on {}", config.http.listen)),
+                Ok(()) => report.ok(
+                    "configuration",
+                    format!("valid; listens on {}", config.http.listen),
+                ),
                 Err(error) => report.fail("configuration", error, advice),
             }
             variables(&mut report);
@@ -128,19 +151,33 @@ pub(super) async fn run(arguments: DoctorArguments) -> Result<(), RunError> {
     }
     match arguments.url.as_deref().and_then(config::given) {
         Some(url) => {
-            let client = Server { url: Some(url), token: None, ca: arguments.ca }.at_once()?;
+            let client = Server {
+                url: Some(url),
+                token: None,
+                ca: arguments.ca,
+            }
+            .at_once()?;
             Box::pin(balancer::probe(&client, &mut report)).await;
         }
-        None => report.skip("balancer", "pass --url to probe the address that clients use"),
+        None => report.skip(
+            "balancer",
+            "pass --url to probe the address that clients use",
+        ),
     }
     clock(&mut report);
     report.print(arguments.json);
-    match report.0.iter().filter(|finding| finding.status == "fail").count() {
+    match report
+        .0
+        .iter()
+        .filter(|finding| finding.status == "fail")
+        .count()
+    {
         0 => Ok(()),
-        failed => {
-            Err(format!("{failed} of {} checks failed; follow the advice given for each", report.0.len())
-                .into())
-        }
+        failed => Err(format!(
+            "{failed} of {} checks failed; follow the advice given for each",
+            report.0.len()
+        )
+        .into()),
     }
 }
 
@@ -157,7 +194,8 @@ async fn bucket(config: &Config, report: &mut Report) {
 }
 
 fn variables(report: &mut Report) {
-    let unknown = config::environment().and_then(|environment| config::unknown_variables(&environment));
+    let unknown =
+        config::environment().and_then(|environment| config::unknown_variables(&environment));
     for warning in unknown.unwrap_or_default() {
         report.warn(
             "config",
@@ -169,7 +207,10 @@ fn variables(report: &mut Report) {
 
 fn registration(config: &Config, report: &mut Report) {
     let [detail, advice] = OPEN_REGISTRATION;
-    match (config.is_open_to_strangers(), config.accounts.open_registration) {
+    match (
+        config.is_open_to_strangers(),
+        config.accounts.open_registration,
+    ) {
         (true, _) => report.warn("registration", detail, advice),
         (false, true) => report.ok("registration", "open, but only to this machine"),
         (false, false) => report.ok("registration", "requires a user token"),

@@ -30,10 +30,11 @@ const WAS_COPIED: &str =
 const READ_BYTES_MAX: u64 = 1 << 30;
 
 pub(super) async fn check(config: &Config, report: &mut Report) {
-    let Some(settings) = config.store.postgres() else { return embedded(&config.store.data_dir, report) };
+    let Some(settings) = config.store.postgres() else {
+        return embedded(&config.store.data_dir, report);
+    };
     let inspecting = postgres::inspect::inspect(&settings, &config.limits, system_clock::own_time);
-    let advice =
-        "Check store.url and store.tls_ca, and that PostgreSQL accepts connections from this machine.";
+    let advice = "Check store.url and store.tls_ca, and that PostgreSQL accepts connections from this machine.";
     match tokio::time::timeout(TIMEOUT, Box::pin(inspecting)).await {
         Ok(Ok(server)) => {
             database(&server, &config.limits, report);
@@ -48,15 +49,24 @@ pub(super) async fn check(config: &Config, report: &mut Report) {
 
 async fn rows(settings: &postgres::Settings<'_>, report: &mut Report) {
     let mut found = BTreeSet::new();
-    let read =
-        tokio::time::timeout(READ_TIME_MAX, Box::pin(postgres::inspect::damage(settings, &mut found))).await;
+    let read = tokio::time::timeout(
+        READ_TIME_MAX,
+        Box::pin(postgres::inspect::damage(settings, &mut found)),
+    )
+    .await;
     match read {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => report
-            .skip(CHECK, &format!("the store could not be checked for damaged rows: {}", problem(error))),
-        Err(_) => {
-            report.skip(CHECK, "the check for damaged rows was stopped, because it took more than a minute")
-        }
+        Ok(Err(error)) => report.skip(
+            CHECK,
+            &format!(
+                "the store could not be checked for damaged rows: {}",
+                problem(error)
+            ),
+        ),
+        Err(_) => report.skip(
+            CHECK,
+            "the check for damaged rows was stopped, because it took more than a minute",
+        ),
     }
     if let Some(damage) = describe(&found) {
         report.fail(CHECK, format!("the store has {damage}"), DAMAGE_ADVICE);
@@ -64,26 +74,53 @@ async fn rows(settings: &postgres::Settings<'_>, report: &mut Report) {
 }
 
 fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
-    let tables = if server.has_tables { "has Muster's tables" } else { "has no tables yet" };
-    report.ok(CHECK, format!("PostgreSQL {} is reachable and {tables}", server.version));
+    let tables = if server.has_tables {
+        "has Muster's tables"
+    } else {
+        "has no tables yet"
+    };
+    report.ok(
+        CHECK,
+        format!("PostgreSQL {} is reachable and {tables}", server.version),
+    );
     if server.encoding != "UTF8" {
         report.fail(
             CHECK,
-            format!("the database's encoding is {}, but Muster requires UTF8", server.encoding),
+            format!(
+                "the database's encoding is {}, but Muster requires UTF8",
+                server.encoding
+            ),
             "Create the database with ENCODING 'UTF8'.",
         );
     }
     if server.is_read_only {
-        report.fail(CHECK, "the database is read-only", "Point store.url at the primary.");
+        report.fail(
+            CHECK,
+            "the database is read-only",
+            "Point store.url at the primary.",
+        );
     }
     if !server.may_create_tables {
-        let status = if server.needs_migration { "fail" } else { "warn" };
+        let status = if server.needs_migration {
+            "fail"
+        } else {
+            "warn"
+        };
         let advice = "GRANT USAGE, CREATE on the schema to the node's role, or set store.schema to a schema that \
              the role owns.";
-        report.add(CHECK, status, "the role cannot create tables, which migrations need", Some(advice));
+        report.add(
+            CHECK,
+            status,
+            "the role cannot create tables, which migrations need",
+            Some(advice),
+        );
     }
     if !server.fsync {
-        report.warn(CHECK, "a power failure can lose acknowledged writes", "Set fsync = on in PostgreSQL.");
+        report.warn(
+            CHECK,
+            "a power failure can lose acknowledged writes",
+            "Set fsync = on in PostgreSQL.",
+        );
     }
     let used = postgres::connections_used(server.connections_max, limits);
     if used < limits.store_connections_max {
@@ -110,8 +147,10 @@ fn database(server: &Inspection, limits: &Limits, report: &mut Report) {
         );
     }
     if server.was_copied {
-        let advice =
-            format!("Use the copy. To keep using this store instead, run {}.", postgres::UNMARK_COPIED);
+        let advice = format!(
+            "Use the copy. To keep using this store instead, run {}.",
+            postgres::UNMARK_COPIED
+        );
         report.warn(CHECK, WAS_COPIED, &advice);
     }
     report.compare_clock("PostgreSQL", server.clock_ahead_ms);
@@ -131,7 +170,10 @@ fn embedded(folder: &Path, report: &mut Report) {
         }
         found => found.ok(),
     };
-    let parent = folder.ancestors().chain([Path::new(".")]).find_map(|path| path.metadata().ok());
+    let parent = folder
+        .ancestors()
+        .chain([Path::new(".")])
+        .find_map(|path| path.metadata().ok());
     if !parent.iter().chain(&existing).all(is_writable) {
         return report.fail(CHECK, format!("{name} cannot be written"), advice);
     }
@@ -140,8 +182,8 @@ fn embedded(folder: &Path, report: &mut Report) {
         return report.ok(CHECK, format!("the first start will create {name}"));
     };
     let read_pages = existing.len() <= READ_BYTES_MAX;
-    let found =
-        sqlite::inspect::inspect(&file, read_pages).and_then(|()| sqlite::inspect::damage(&file, read_pages));
+    let found = sqlite::inspect::inspect(&file, read_pages)
+        .and_then(|()| sqlite::inspect::damage(&file, read_pages));
     match found.map(|found| describe(&found)) {
         Ok(Some(damage)) => report.fail(CHECK, format!("{name} has {damage}"), DAMAGE_ADVICE),
         Ok(None) if read_pages => report.ok(CHECK, format!("{name} is intact")),
@@ -158,7 +200,10 @@ fn embedded(folder: &Path, report: &mut Report) {
     }
     let mark = folder.join(COPIED);
     if mark.exists() {
-        let advice = format!("Use the copy. To keep using this store instead, delete {}.", mark.display());
+        let advice = format!(
+            "Use the copy. To keep using this store instead, delete {}.",
+            mark.display()
+        );
         report.warn(CHECK, WAS_COPIED, &advice);
     }
     if existing.mode() & 0o077 != 0 {
@@ -171,12 +216,20 @@ fn embedded(folder: &Path, report: &mut Report) {
 }
 
 fn room(folder: &Path, report: &mut Report) {
-    let volume = folder.ancestors().chain([Path::new(".")]).find_map(|path| rustix::fs::statvfs(path).ok());
-    let Some(volume) = volume.filter(|volume| volume.f_blocks > 0) else { return };
+    let volume = folder
+        .ancestors()
+        .chain([Path::new(".")])
+        .find_map(|path| rustix::fs::statvfs(path).ok());
+    let Some(volume) = volume.filter(|volume| volume.f_blocks > 0) else {
+        return;
+    };
     let free = volume.f_bavail.saturating_mul(volume.f_frsize);
-    let found = format!("the volume of {} has {} MiB free", folder.display(), free >> 20);
-    let advice =
-        "Free some disk space, or enlarge the volume. A node rejects all writes while the volume is full.";
+    let found = format!(
+        "the volume of {} has {} MiB free",
+        folder.display(),
+        free >> 20
+    );
+    let advice = "Free some disk space, or enlarge the volume. A node rejects all writes while the volume is full.";
     match free {
         ..FREE_BYTES_MIN => report.fail(CHECK, found, advice),
         FREE_BYTES_MIN..FREE_BYTES_LOW => report.warn(CHECK, found, advice),

@@ -17,12 +17,20 @@ impl<'a> Entry<'a> {
     fn first_in(content: &'a [u8]) -> Self {
         let line = first_line(content);
         let Some((name, start)) = assigned_name(line) else {
-            return Self { before: line, ..Self::default() };
+            return Self {
+                before: line,
+                ..Self::default()
+            };
         };
         let value = value_range(&content[start..]);
         let (before, rest) = content.split_at(start + value.start);
         let (value, rest) = rest.split_at(value.len());
-        Self { name, before, value, after: first_line(rest) }
+        Self {
+            name,
+            before,
+            value,
+            after: first_line(rest),
+        }
     }
 
     fn with_value(&self, value: &[u8]) -> Vec<u8> {
@@ -60,25 +68,39 @@ fn assigned_name(line: &[u8]) -> Option<(&[u8], usize)> {
         [b'e', b'x', b'p', b'o', b'r', b't', b' ' | b'\t', name @ ..] => name.trim_ascii(),
         name => name,
     };
-    let is_name = !name.is_empty() && name.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_');
+    let is_name = !name.is_empty()
+        && name
+            .iter()
+            .all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_');
     is_name.then_some((name, equals + 1))
 }
 
 /// Where the value is in the text after an `=`, without its quotes and without a comment or command that follows.
 fn value_range(text: &[u8]) -> Range<usize> {
-    let start = text.iter().take_while(|byte| matches!(**byte, b' ' | b'\t')).count();
+    let start = text
+        .iter()
+        .take_while(|byte| matches!(**byte, b' ' | b'\t'))
+        .count();
     if let Some(length) = quoted_length(&text[start..]) {
         return start + 1..start + 1 + length;
     }
     let line = first_line(&text[start..]).trim_ascii_end();
-    let word_length = line.iter().take_while(|byte| !byte.is_ascii_whitespace() && **byte != b';').count();
+    let word_length = line
+        .iter()
+        .take_while(|byte| !byte.is_ascii_whitespace() && **byte != b';')
+        .count();
     let (word, rest) = line.split_at(word_length);
     if word.is_empty() || start > 0 && word.starts_with(b"#") {
         return 0..0;
     }
-    let is_followed = matches!(rest.trim_ascii(), [b'#' | b';', ..]) || assigned_name(rest).is_some();
+    let is_followed =
+        matches!(rest.trim_ascii(), [b'#' | b';', ..]) || assigned_name(rest).is_some();
     // In `$(…)` the words that follow belong to the value.
-    let length = if is_followed && !word.contains(&b'(') { word.len() } else { line.len() };
+    let length = if is_followed && !word.contains(&b'(') {
+        word.len()
+    } else {
+        line.len()
+    };
     start..start + length
 }
 
@@ -93,7 +115,9 @@ fn quoted_length(text: &[u8]) -> Option<usize> {
         let is_escape = quote == b'"' && inside[length] == b'\\';
         length += if is_escape { 2 } else { 1 };
     }
-    let is_whole = inside.get(length + 1).is_none_or(|next| b" \t\r\n#;".contains(next));
+    let is_whole = inside
+        .get(length + 1)
+        .is_none_or(|next| b" \t\r\n#;".contains(next));
     is_whole.then_some(length)
 }
 
@@ -103,8 +127,9 @@ pub(super) fn with_variable(content: &[u8], name: &str, value: &str) -> Vec<u8> 
     if has_value(content) {
         return content.to_vec();
     }
-    let is_crlf =
-        lines(content).rfind(|line| line.ends_with(b"\n")).is_some_and(|line| line.ends_with(b"\r\n"));
+    let is_crlf = lines(content)
+        .rfind(|line| line.ends_with(b"\n"))
+        .is_some_and(|line| line.ends_with(b"\r\n"));
     let line_end = if is_crlf { "\r\n" } else { "\n" };
     let end_line = |text: &mut Vec<u8>| {
         if !text.is_empty() && !text.ends_with(b"\n") {
@@ -160,9 +185,18 @@ mod tests {
             ("A=\r\nB=1\r\n", "A=new\r\nB=1\r\n"),
             ("A= # paste it\n", "A=new # paste it\n"),
             ("A=''\n", "A='new'\n"),
-            (" export A = \"o\\\"d\" # why\n", "#  export A = \"o\\\"d\" # why\n export A = \"new\" # why\n"),
-            ("A=old; export A\n", "# A=old; export A\nA=new; export A\nA=new\n"),
-            ("export A=old B=1\n", "# export A=old B=1\nexport A=new B=1\n"),
+            (
+                " export A = \"o\\\"d\" # why\n",
+                "#  export A = \"o\\\"d\" # why\n export A = \"new\" # why\n",
+            ),
+            (
+                "A=old; export A\n",
+                "# A=old; export A\nA=new; export A\nA=new\n",
+            ),
+            (
+                "export A=old B=1\n",
+                "# export A=old B=1\nexport A=new B=1\n",
+            ),
             ("A=your key here\n", "# A=your key here\nA=new\n"),
             ("A=$(env B=1 key)\n", "# A=$(env B=1 key)\nA=new\n"),
             ("A=1\nB=$A\nA=2\n", "# A=1\nA=new\nB=$A\n# A=2\nA=new\n"),
@@ -171,7 +205,11 @@ mod tests {
             ("B=\"1\nA=old\n", "B=\"1\n# A=old\nA=new\n"),
             ("AA=1\nexportB=2\n", "AA=1\nexportB=2\nA=new\n"),
         ] {
-            assert_eq!(String::from_utf8(with_variable(old.as_bytes(), "A", "new")).unwrap(), new, "{old:?}");
+            assert_eq!(
+                String::from_utf8(with_variable(old.as_bytes(), "A", "new")).unwrap(),
+                new,
+                "{old:?}"
+            );
         }
     }
 

@@ -21,7 +21,10 @@ impl Io {
     pub fn new(tcp: TcpStream, session: Option<ServerConnection>) -> Self {
         let tls = session.map(|mut session| {
             session.set_buffer_limit(Some(TLS_BUFFER_BYTES_MAX));
-            Box::new(Tls { session: Mutex::new(session), holds_back: AtomicBool::new(false) })
+            Box::new(Tls {
+                session: Mutex::new(session),
+                holds_back: AtomicBool::new(false),
+            })
         });
         Self { tcp, tls }
     }
@@ -44,7 +47,9 @@ impl Io {
 
     /// Flushes buffered output; returns whether none is left.
     pub fn flush(&self) -> io::Result<bool> {
-        self.tls.as_ref().map_or(Ok(true), |tls| tls.push_out(&self.tcp, &mut tls.session.lock()))
+        self.tls.as_ref().map_or(Ok(true), |tls| {
+            tls.push_out(&self.tcp, &mut tls.session.lock())
+        })
     }
 
     /// Shuts down the write side. The peer may already have disconnected.
@@ -67,7 +72,9 @@ impl Transport for Io {
     }
 
     fn holds_back(&self) -> bool {
-        self.tls.as_ref().is_some_and(|tls| tls.holds_back.load(Ordering::Acquire))
+        self.tls
+            .as_ref()
+            .is_some_and(|tls| tls.holds_back.load(Ordering::Acquire))
     }
 
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
@@ -89,7 +96,8 @@ const TLS_BUFFER_BYTES_MAX: usize = 64 * 1024;
 impl Tls {
     fn push_out(&self, tcp: &TcpStream, session: &mut ServerConnection) -> io::Result<bool> {
         let out = push_while_taken(tcp, session);
-        self.holds_back.store(matches!(out, Ok(false)), Ordering::Release);
+        self.holds_back
+            .store(matches!(out, Ok(false)), Ordering::Release);
         out
     }
 
@@ -116,7 +124,11 @@ impl Tls {
         self.push_out(tcp, &mut session)?;
         let written = session.writer().write_vectored(parts)?;
         self.push_out(tcp, &mut session)?;
-        if written == 0 { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(written) }
+        if written == 0 {
+            Err(io::ErrorKind::WouldBlock.into())
+        } else {
+            Ok(written)
+        }
     }
 }
 
@@ -161,8 +173,11 @@ mod tests {
             .with_root_certificates(roots)
             .with_no_client_auth();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let tcp = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let connecting = TlsConnector::from(Arc::new(client)).connect("localhost".try_into().unwrap(), tcp);
+        let tcp = tokio::net::TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        let connecting =
+            TlsConnector::from(Arc::new(client)).connect("localhost".try_into().unwrap(), tcp);
         let acceptor = TlsAcceptor::from(Arc::new(server));
         let accepting = async { acceptor.accept(listener.accept().await.unwrap().0).await };
         let (peer, accepted) = tokio::join!(connecting, accepting);

@@ -27,6 +27,10 @@ impl Reservation {
 
     #[must_use]
     pub fn into_share(self) -> Option<Share<Tenant>> {
-        if let Self::Held(share) = self { Some(share) } else { None }
+        if let Self::Held(share) = self {
+            Some(share)
+        } else {
+            None
+        }
     }
 }

@@ -102,7 +102,11 @@ impl<S: SocketHandler> Driven for Connection<S> {
     }
 
     fn note_readable(&mut self, has_end: bool) {
-        self.input = if has_end || self.input == Input::End { Input::End } else { Input::Bytes };
+        self.input = if has_end || self.input == Input::End {
+            Input::End
+        } else {
+            Input::Bytes
+        };
     }
 
     fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<()> {
@@ -152,7 +156,11 @@ impl<S: SocketHandler> Connection<S> {
         from: IpAddr,
     ) -> Self {
         // The kernel reports what it holds once the loop watches the socket, but a TLS session may hold more.
-        let input = if wire.transport().is_encrypted() { Input::Bytes } else { Input::Nothing };
+        let input = if wire.transport().is_encrypted() {
+            Input::Bytes
+        } else {
+            Input::Nothing
+        };
         let mut connection = Self {
             socket,
             wire,
@@ -179,7 +187,12 @@ impl<S: SocketHandler> Connection<S> {
 
     /// Ready when the connection is over. If the kernel takes no more, it reports when it does.
     fn write(&mut self) -> Poll<()> {
-        match self.socket.sink().flush().and_then(|flushed| Ok((flushed, self.io().flush()?))) {
+        match self
+            .socket
+            .sink()
+            .flush()
+            .and_then(|flushed| Ok((flushed, self.io().flush()?)))
+        {
             Ok((Flushed::Closed, true)) => self.said_goodbye(),
             // The session has just been emptied, so the sink can go on.
             Ok((Flushed::Blocked, true)) if self.io().is_encrypted() => self.write(),
@@ -218,7 +231,10 @@ impl<S: SocketHandler> Connection<S> {
                 continue;
             }
             if self.phase == Phase::Open
-                && self.reservation.as_mut().is_some_and(|it| it.poll_held(context).is_pending())
+                && self
+                    .reservation
+                    .as_mut()
+                    .is_some_and(|it| it.poll_held(context).is_pending())
             {
                 return Poll::Pending;
             }
@@ -228,7 +244,9 @@ impl<S: SocketHandler> Connection<S> {
             match READ_BUFFER.with_borrow_mut(|buffer| self.read_once(buffer)) {
                 Ok(0) => return Poll::Ready(()),
                 Ok(_) => {}
-                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => self.input = Input::Nothing,
+                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
+                    self.input = Input::Nothing
+                }
                 Err(_) => return Poll::Ready(()),
             }
         }
@@ -294,10 +312,16 @@ impl<S: SocketHandler> Connection<S> {
             let (consumed, taken) = match decoded {
                 Decoded::Incomplete { need } => {
                     // The length of a fragmented message is not known.
-                    let is_whole =
-                        held_bytes == 0 && bytes.get(at).is_some_and(|first| first & FINAL_FRAGMENT != 0);
+                    let is_whole = held_bytes == 0
+                        && bytes
+                            .get(at)
+                            .is_some_and(|first| first & FINAL_FRAGMENT != 0);
                     if held_bytes + need > SMALL_BYTES {
-                        self.reserve(if is_whole { need } else { limits.message_bytes_max });
+                        self.reserve(if is_whole {
+                            need
+                        } else {
+                            limits.message_bytes_max
+                        });
                     }
                     return at;
                 }
@@ -311,7 +335,9 @@ impl<S: SocketHandler> Connection<S> {
                     continue;
                 }
                 Decoded::Ping { consumed, payload } => {
-                    self.socket.sink().write(Class::Control, &[encoder::pong(payload)]);
+                    self.socket
+                        .sink()
+                        .write(Class::Control, &[encoder::pong(payload)]);
                     at += consumed;
                     continue;
                 }
@@ -321,12 +347,16 @@ impl<S: SocketHandler> Connection<S> {
                     self.socket.sink().close_echo(code);
                     return bytes.len();
                 }
-                Decoded::Text { consumed, text } => {
-                    (consumed, within(&socket, self.reservation.take(), || socket.take_text(text)))
-                }
-                Decoded::Binary { consumed, data } => {
-                    (consumed, within(&socket, self.reservation.take(), || socket.take_binary(data)))
-                }
+                Decoded::Text { consumed, text } => (
+                    consumed,
+                    within(&socket, self.reservation.take(), || socket.take_text(text)),
+                ),
+                Decoded::Binary { consumed, data } => (
+                    consumed,
+                    within(&socket, self.reservation.take(), || {
+                        socket.take_binary(data)
+                    }),
+                ),
             };
             if let Err(problem) = taken {
                 self.close(CloseCode::Undecodable, problem);
@@ -340,8 +370,11 @@ impl<S: SocketHandler> Connection<S> {
         let open = &self.peer.1;
         let anonymous = Tenant::Anonymous(limit_key(self.from));
         if let (None, Some(tenant)) = (&self.reservation, self.socket.tenant(anonymous)) {
-            self.reservation =
-                Some(Box::new(Reservation::new(open.app.admission.large_bytes.shares(), tenant, bytes)));
+            self.reservation = Some(Box::new(Reservation::new(
+                open.app.admission.large_bytes.shares(),
+                tenant,
+                bytes,
+            )));
         }
     }
 
@@ -357,7 +390,9 @@ fn within<S: SocketHandler, T>(
     reservation: Option<Box<Reservation>>,
     handle: impl FnOnce() -> T,
 ) -> T {
-    let Some(reservation) = reservation else { return handle() };
+    let Some(reservation) = reservation else {
+        return handle();
+    };
     socket.set_next_share(reservation.into_share());
     let handled = handle();
     socket.set_next_share(None);

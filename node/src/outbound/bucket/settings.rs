@@ -10,16 +10,35 @@ use crate::config::{self, FilesConfig};
 
 type Environment = [(String, String)];
 
-const ENCODED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const ENCODED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 
 /// The variables that each source of credentials requires, in order of precedence.
 const CREDENTIAL_SOURCES: [&[(&str, Key)]; 4] = [
-    &[("AWS_ACCESS_KEY_ID", Key::AccessKeyId), ("AWS_SECRET_ACCESS_KEY", Key::SecretAccessKey)],
-    &[("AWS_WEB_IDENTITY_TOKEN_FILE", Key::WebIdentityTokenFile), ("AWS_ROLE_ARN", Key::RoleArn)],
-    &[("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", Key::ContainerCredentialsRelativeUri)],
     &[
-        ("AWS_CONTAINER_CREDENTIALS_FULL_URI", Key::ContainerCredentialsFullUri),
-        ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", Key::ContainerAuthorizationTokenFile),
+        ("AWS_ACCESS_KEY_ID", Key::AccessKeyId),
+        ("AWS_SECRET_ACCESS_KEY", Key::SecretAccessKey),
+    ],
+    &[
+        ("AWS_WEB_IDENTITY_TOKEN_FILE", Key::WebIdentityTokenFile),
+        ("AWS_ROLE_ARN", Key::RoleArn),
+    ],
+    &[(
+        "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+        Key::ContainerCredentialsRelativeUri,
+    )],
+    &[
+        (
+            "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+            Key::ContainerCredentialsFullUri,
+        ),
+        (
+            "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
+            Key::ContainerAuthorizationTokenFile,
+        ),
     ],
 ];
 /// Where two variables set the same key, the later one wins.
@@ -35,7 +54,10 @@ const NO_CREDENTIALS: &str = "files.bucket: no credentials were found. Set the e
     instance's role by setting `AWS_EC2_METADATA_DISABLED=false`";
 
 fn variable(environment: &Environment, name: &str) -> Option<String> {
-    environment.iter().find(|(known, _)| known == name).and_then(|(_, value)| config::given(value))
+    environment
+        .iter()
+        .find(|(known, _)| known == name)
+        .and_then(|(_, value)| config::given(value))
 }
 
 fn amazon_url(service: &str, region: &str) -> String {
@@ -45,17 +67,25 @@ fn amazon_url(service: &str, region: &str) -> String {
 
 fn credentials(region: &str, environment: &Environment) -> Result<AmazonS3Builder, ConfigError> {
     let get = |name: &str| variable(environment, name);
-    let mut builder = AmazonS3Builder::new().with_config(Key::StsEndpoint, amazon_url("sts", region));
+    let mut builder =
+        AmazonS3Builder::new().with_config(Key::StsEndpoint, amazon_url("sts", region));
     for (name, key) in CREDENTIAL_OPTIONS {
         if let Some(value) = get(name) {
             builder = builder.with_config(key, value);
         }
     }
-    let Some(source) = CREDENTIAL_SOURCES.into_iter().find(|source| get(source[0].0).is_some()) else {
+    let Some(source) = CREDENTIAL_SOURCES
+        .into_iter()
+        .find(|source| get(source[0].0).is_some())
+    else {
         // The client falls back to the instance's role. That is opt-in, so that a forgotten key is reported at startup.
-        let uses_instance_role =
-            get("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("false"));
-        return if uses_instance_role { Ok(builder) } else { Err(ConfigError(NO_CREDENTIALS.into())) };
+        let uses_instance_role = get("AWS_EC2_METADATA_DISABLED")
+            .is_some_and(|value| value.eq_ignore_ascii_case("false"));
+        return if uses_instance_role {
+            Ok(builder)
+        } else {
+            Err(ConfigError(NO_CREDENTIALS.into()))
+        };
     };
     for &(name, key) in source {
         let missing = || {
@@ -71,10 +101,15 @@ fn credentials(region: &str, environment: &Environment) -> Result<AmazonS3Builde
 
 fn bucket_url(name: &str, files: &FilesConfig, region: &str, environment: &Environment) -> String {
     let get = |name: &str| variable(environment, name);
-    let custom =
-        files.endpoint.clone().or_else(|| get("AWS_ENDPOINT_URL_S3")).or_else(|| get("AWS_ENDPOINT_URL"));
+    let custom = files
+        .endpoint
+        .clone()
+        .or_else(|| get("AWS_ENDPOINT_URL_S3"))
+        .or_else(|| get("AWS_ENDPOINT_URL"));
     // Amazon's certificate does not cover a name with dots.
-    let is_virtual_hosted = files.virtual_hosted.unwrap_or(custom.is_none() && !name.contains('.'));
+    let is_virtual_hosted = files
+        .virtual_hosted
+        .unwrap_or(custom.is_none() && !name.contains('.'));
     let endpoint = custom.unwrap_or_else(|| amazon_url("s3", region));
     let endpoint = endpoint.trim_end_matches('/');
     if is_virtual_hosted {
@@ -87,7 +122,9 @@ fn bucket_url(name: &str, files: &FilesConfig, region: &str, environment: &Envir
 /// The prefix up to its last slash, as a URL's path. The client rejects object names such as `a//b` and `./a`, but
 /// existing installations may have such a prefix.
 fn folder_path(prefix: &str) -> String {
-    let Some((folder, _)) = prefix.trim_start_matches('/').rsplit_once('/') else { return String::new() };
+    let Some((folder, _)) = prefix.trim_start_matches('/').rsplit_once('/') else {
+        return String::new();
+    };
     let mut path = String::new();
     for segment in folder.split('/').filter(|segment| *segment != ".") {
         if segment == ".." {
@@ -107,10 +144,15 @@ pub(super) fn builder(
     environment: &Environment,
 ) -> Result<AmazonS3Builder, ConfigError> {
     let get = |name: &str| variable(environment, name);
-    let region =
-        config::given(&files.region).or_else(|| get("AWS_REGION")).or_else(|| get("AWS_DEFAULT_REGION"));
+    let region = config::given(&files.region)
+        .or_else(|| get("AWS_REGION"))
+        .or_else(|| get("AWS_DEFAULT_REGION"));
     let region = region.unwrap_or_else(|| "us-east-1".into());
-    let url = format!("{}{}", bucket_url(name, files, &region, environment), folder_path(&files.prefix));
+    let url = format!(
+        "{}{}",
+        bucket_url(name, files, &region, environment),
+        folder_path(&files.prefix)
+    );
     if !url.parse::<Uri>().is_ok_and(|url| is_http(&url)) {
         return Err(ConfigError(
             "files.bucket: the bucket name, `files.endpoint` and `files.region` do not form a valid URL"
@@ -131,23 +173,52 @@ mod tests {
 
     #[test]
     fn the_most_specific_endpoint_wins() {
-        let environment =
-            [("AWS_ENDPOINT_URL", "https://all.example"), ("AWS_ENDPOINT_URL_S3", "https://s3.example")]
-                .map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let environment = [
+            ("AWS_ENDPOINT_URL", "https://all.example"),
+            ("AWS_ENDPOINT_URL_S3", "https://s3.example"),
+        ]
+        .map(|(name, value)| (name.to_owned(), value.to_owned()));
         let mut files = FilesConfig::default();
-        assert_eq!(bucket_url("a", &files, "auto", &environment[..1]), "https://all.example/a");
-        assert_eq!(bucket_url("a", &files, "auto", &environment), "https://s3.example/a");
+        assert_eq!(
+            bucket_url("a", &files, "auto", &environment[..1]),
+            "https://all.example/a"
+        );
+        assert_eq!(
+            bucket_url("a", &files, "auto", &environment),
+            "https://s3.example/a"
+        );
         files.endpoint = Some("https://own.example".into());
-        assert_eq!(bucket_url("a", &files, "auto", &environment), "https://own.example/a");
+        assert_eq!(
+            bucket_url("a", &files, "auto", &environment),
+            "https://own.example/a"
+        );
     }
 
     #[test]
     fn the_bucket_is_named_in_the_host_or_in_the_path() {
         let custom = Some("https://s3.example:9000/");
         for (name, region, endpoint, virtual_hosted, url) in [
-            ("a", "eu-west-1", None, None, "https://a.s3.eu-west-1.amazonaws.com"),
-            ("a.b", "eu-west-1", None, None, "https://s3.eu-west-1.amazonaws.com/a.b"),
-            ("a", "cn-north-1", None, Some(false), "https://s3.cn-north-1.amazonaws.com.cn/a"),
+            (
+                "a",
+                "eu-west-1",
+                None,
+                None,
+                "https://a.s3.eu-west-1.amazonaws.com",
+            ),
+            (
+                "a.b",
+                "eu-west-1",
+                None,
+                None,
+                "https://s3.eu-west-1.amazonaws.com/a.b",
+            ),
+            (
+                "a",
+                "cn-north-1",
+                None,
+                Some(false),
+                "https://s3.cn-north-1.amazonaws.com.cn/a",
+            ),
             ("a", "auto", custom, None, "https://s3.example:9000/a"),
             ("a", "auto", custom, Some(true), "https://a.s3.example:9000"),
         ] {

@@ -13,14 +13,19 @@ use muster_agents::connector::{Connector, with_causes};
 use muster_protocol::files::pieces::{CHECKSUM_BYTES, IN_BUCKET_BYTES};
 use object_store::ClientOptions;
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
-    HttpService,
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
+    HttpResponseBody, HttpService,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// S3 and STS send these with the status 400 or 409, but ask clients to retry.
-const TRANSIENT_CODES: [&str; 5] =
-    ["RequestTimeout", "OperationAborted", "Throttling", "KMS.ThrottlingException", "IDPCommunicationError"];
+const TRANSIENT_CODES: [&str; 5] = [
+    "RequestTimeout",
+    "OperationAborted",
+    "Throttling",
+    "KMS.ThrottlingException",
+    "IDPCommunicationError",
+];
 
 /// Why a request failed. It omits the response's message, which may repeat a session token.
 #[derive(Debug, thiserror::Error)]
@@ -33,31 +38,54 @@ pub(super) struct RequestError {
 impl RequestError {
     /// Finds the failed request among the causes of the client's error.
     pub(super) fn cause_of<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
-        error.downcast_ref::<Self>().or_else(|| Self::cause_of(error.source()?))
+        error
+            .downcast_ref::<Self>()
+            .or_else(|| Self::cause_of(error.source()?))
     }
 }
 
 /// The client retries every error of the kind `Request`. That is safe because all our requests are idempotent.
 fn transient(message: String) -> HttpError {
-    HttpError::new(HttpErrorKind::Request, RequestError { message, is_missing_object: false })
+    HttpError::new(
+        HttpErrorKind::Request,
+        RequestError {
+            message,
+            is_missing_object: false,
+        },
+    )
 }
 
 /// The `Code` of an error's XML.
 fn error_code(body: &[u8]) -> &str {
-    let code = std::str::from_utf8(body).ok().and_then(|xml| xml.split_once("<Code>")?.1.split_once('<'));
-    code.map(|(code, _)| code).filter(|code| code.len() <= 64).unwrap_or_default()
+    let code = std::str::from_utf8(body)
+        .ok()
+        .and_then(|xml| xml.split_once("<Code>")?.1.split_once('<'));
+    code.map(|(code, _)| code)
+        .filter(|code| code.len() <= 64)
+        .unwrap_or_default()
 }
 
 fn rejection(peer: &str, response: &Response<Bytes>) -> HttpError {
     let (status, code) = (response.status(), error_code(response.body()));
-    let region = response.headers().get("x-amz-bucket-region").and_then(|region| region.to_str().ok());
-    let hint = region.map(|region| format!(" (its region is {region})")).unwrap_or_default();
+    let region = response
+        .headers()
+        .get("x-amz-bucket-region")
+        .and_then(|region| region.to_str().ok());
+    let hint = region
+        .map(|region| format!(" (its region is {region})"))
+        .unwrap_or_default();
     let message = format!("{peer} returned {status} {code}{hint}");
     if matches!(status.as_u16(), 408 | 429 | 500..) || TRANSIENT_CODES.contains(&code) {
         return transient(message);
     }
     let is_missing_object = status == StatusCode::NOT_FOUND && code == "NoSuchKey";
-    HttpError::new(HttpErrorKind::Unknown, RequestError { message, is_missing_object })
+    HttpError::new(
+        HttpErrorKind::Unknown,
+        RequestError {
+            message,
+            is_missing_object,
+        },
+    )
 }
 
 #[derive(Clone)]
@@ -65,12 +93,19 @@ pub(super) struct Transport(pub(super) Connector);
 
 impl Transport {
     async fn exchange(&self, request: Request<Bytes>) -> Result<Response<Bytes>, String> {
-        let response = self.0.send(request).await.map_err(|error| with_causes(&error))?;
+        let response = self
+            .0
+            .send(request)
+            .await
+            .map_err(|error| with_causes(&error))?;
         let (mut head, body) = response.into_parts();
-        let body = Limited::new(body, IN_BUCKET_BYTES as usize + CHECKSUM_BYTES).collect().await;
+        let body = Limited::new(body, IN_BUCKET_BYTES as usize + CHECKSUM_BYTES)
+            .collect()
+            .await;
         let body = body.map_err(|error| error.to_string())?.to_bytes();
         // The client requires this header, which a chunked response from a gateway lacks.
-        head.headers.insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
+        head.headers
+            .insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
         Ok(Response::from_parts(head, body))
     }
 }
@@ -92,14 +127,21 @@ impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (mut head, body) = request.into_parts();
         let is_signed = head.headers.contains_key("x-amz-date");
-        let peer = if is_signed { "the bucket" } else { "the bucket's credential service" };
+        let peer = if is_signed {
+            "the bucket"
+        } else {
+            "the bucket's credential service"
+        };
         let body = body.collect().await?.to_bytes();
         if matches!(head.method.as_str(), "POST" | "PUT") {
             // Requests for credentials have an empty body, for which hyper would send no length.
-            head.headers.insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
+            head.headers
+                .insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
         }
         match tokio::time::timeout(TIMEOUT, self.exchange(Request::from_parts(head, body))).await {
-            Ok(Ok(response)) if response.status().is_success() => Ok(response.map(HttpResponseBody::from)),
+            Ok(Ok(response)) if response.status().is_success() => {
+                Ok(response.map(HttpResponseBody::from))
+            }
             Ok(Ok(response)) => Err(rejection(peer, &response)),
             Ok(Err(cause)) => Err(transient(format!("{peer} cannot be reached: {cause}"))),
             Err(_) => Err(transient(format!("{peer} did not respond"))),

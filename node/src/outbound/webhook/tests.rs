@@ -11,7 +11,11 @@ use super::*;
 
 fn client(allow: &[&str]) -> WebhookClient {
     let allow_private = allow.iter().map(|network| (*network).to_owned()).collect();
-    let settings = WebhookSettings { allow_private, timeout_ms: 2_000, ..WebhookSettings::default() };
+    let settings = WebhookSettings {
+        allow_private,
+        timeout_ms: 2_000,
+        ..WebhookSettings::default()
+    };
     WebhookClient::trusting(&settings, RootCertStore::empty()).unwrap()
 }
 
@@ -31,7 +35,10 @@ fn webhook(url: &str) -> Webhook {
 }
 
 fn answered(status: u16) -> Answered {
-    Answered { status, wait_ms: None }
+    Answered {
+        status,
+        wait_ms: None,
+    }
 }
 
 fn wanted() -> Wanted<'static> {
@@ -85,7 +92,13 @@ async fn what_is_not_public_is_refused_however_it_is_written() {
     ] {
         assert!(client(&[]).check(url).await.is_err(), "{url}");
         let (webhook, now) = (webhook(url), Timestamp::from_unix_ms(0));
-        assert!(client(&[]).call(&webhook, &delivery(), now, wanted()).await.is_err(), "{url}");
+        assert!(
+            client(&[])
+                .call(&webhook, &delivery(), now, wanted())
+                .await
+                .is_err(),
+            "{url}"
+        );
     }
     // Only checked, not called: should the guard break, this test must still reach no other machine.
     for url in [
@@ -119,7 +132,11 @@ async fn what_is_not_public_is_refused_however_it_is_written() {
     ] {
         assert!(client(&[]).check(url).await.is_err(), "{url}");
     }
-    for url in ["https://1.1.1.1/hook?x=1", "http://1.1.1.1:8080", "https://[2606:4700::1111]/"] {
+    for url in [
+        "https://1.1.1.1/hook?x=1",
+        "http://1.1.1.1:8080",
+        "https://[2606:4700::1111]/",
+    ] {
         assert_eq!(client(&[]).check(url).await, Ok(()), "{url}");
     }
     let loopback = client(&["127.0.0.0/8", "::1/128"]);
@@ -131,8 +148,18 @@ async fn what_is_not_public_is_refused_however_it_is_written() {
 #[tokio::test]
 async fn a_name_that_leads_here_is_not_called() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://localhost:{}/", listener.local_addr().unwrap().port());
-    let refused = client(&[]).call(&webhook(&url), &delivery(), Timestamp::from_unix_ms(0), wanted()).await;
+    let url = format!(
+        "http://localhost:{}/",
+        listener.local_addr().unwrap().port()
+    );
+    let refused = client(&[])
+        .call(
+            &webhook(&url),
+            &delivery(),
+            Timestamp::from_unix_ms(0),
+            wanted(),
+        )
+        .await;
     assert_eq!(refused, Err(REFUSED.to_owned()));
     let nobody_came = tokio::time::timeout(Duration::from_millis(100), listener.accept()).await;
     assert!(nobody_came.is_err());
@@ -144,7 +171,9 @@ async fn a_delivery_is_one_signed_request() {
     let url = format!("http://127.0.0.1:{port}/hook?x=1");
     let at = Timestamp::from_unix_ms(1_700_000_000_999);
     assert_eq!(
-        client(&["127.0.0.1"]).call(&webhook(&url), &delivery(), at, wanted()).await,
+        client(&["127.0.0.1"])
+            .call(&webhook(&url), &delivery(), at, wanted())
+            .await,
         Ok(answered(204))
     );
     let heard = heard.await.unwrap();
@@ -164,36 +193,67 @@ async fn a_delivery_is_one_signed_request() {
     }
     // RFC 4231, test case 2.
     let known = "W9zBRr9gdU5qBCQmCJV1x1oAPwidJzmDnexYuWTsOEM=";
-    let mac = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, b"Jefe"), b"what do ya want for nothing?");
+    let mac = hmac::sign(
+        &hmac::Key::new(hmac::HMAC_SHA256, b"Jefe"),
+        b"what do ya want for nothing?",
+    );
     assert_eq!(
-        (STANDARD.encode(mac.as_ref()), signature("Jefe", b"what do ya want for nothing?")),
+        (
+            STANDARD.encode(mac.as_ref()),
+            signature("Jefe", b"what do ya want for nothing?")
+        ),
         (known.to_owned(), known.to_owned())
     );
 }
 
 #[tokio::test]
 async fn redirects_are_answers_and_long_answers_are_cut() {
-    let (port, heard) =
-        receiver("HTTP/1.1 302 Found\r\nlocation: http://127.0.0.1:1/\r\ncontent-length: 0\r\n\r\n").await;
+    let (port, heard) = receiver(
+        "HTTP/1.1 302 Found\r\nlocation: http://127.0.0.1:1/\r\ncontent-length: 0\r\n\r\n",
+    )
+    .await;
     let url = format!("http://127.0.0.1:{port}/");
     let client = client(&["127.0.0.1"]);
     let now = Timestamp::from_unix_ms(0);
-    assert_eq!(client.call(&webhook(&url), &delivery(), now, wanted()).await, Ok(answered(302)));
+    assert_eq!(
+        client
+            .call(&webhook(&url), &delivery(), now, wanted())
+            .await,
+        Ok(answered(302))
+    );
     heard.await.unwrap();
     let long: &'static str = Box::leak(
-        format!("HTTP/1.1 200 OK\r\ncontent-length: 999999999\r\n\r\n{}", "x".repeat(8_192)).into_boxed_str(),
+        format!(
+            "HTTP/1.1 200 OK\r\ncontent-length: 999999999\r\n\r\n{}",
+            "x".repeat(8_192)
+        )
+        .into_boxed_str(),
     );
     let (port, _heard) = receiver(long).await;
     assert_eq!(
-        client.call(&webhook(&format!("http://127.0.0.1:{port}/")), &delivery(), now, wanted()).await,
+        client
+            .call(
+                &webhook(&format!("http://127.0.0.1:{port}/")),
+                &delivery(),
+                now,
+                wanted()
+            )
+            .await,
         Ok(answered(200))
     );
     // Nobody there; and somebody who says nothing.
-    assert!(client.call(&webhook("http://127.0.0.1:2/"), &delivery(), now, wanted()).await.is_err());
+    assert!(
+        client
+            .call(&webhook("http://127.0.0.1:2/"), &delivery(), now, wanted())
+            .await
+            .is_err()
+    );
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://127.0.0.1:{}/", silent.local_addr().unwrap().port());
     assert_eq!(
-        client.call(&webhook(&url), &delivery(), now, wanted()).await,
+        client
+            .call(&webhook(&url), &delivery(), now, wanted())
+            .await,
         Err("no answer in time".to_owned())
     );
 }
@@ -206,9 +266,17 @@ async fn lingering(answer: &'static str) -> (u16, tokio::task::JoinHandle<()>) {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut read = Vec::new();
         while !read.ends_with(b"\"data\":{\"n\":1}}") {
-            assert!(stream.read_buf(&mut read).await.unwrap() > 0, "a whole request");
+            assert!(
+                stream.read_buf(&mut read).await.unwrap() > 0,
+                "a whole request"
+            );
         }
-        assert!(String::from_utf8(read).unwrap().to_lowercase().contains("\r\nconnection: close\r\n"));
+        assert!(
+            String::from_utf8(read)
+                .unwrap()
+                .to_lowercase()
+                .contains("\r\nconnection: close\r\n")
+        );
         stream.write_all(answer.as_bytes()).await.unwrap();
         std::future::pending::<()>().await;
     });
@@ -221,13 +289,23 @@ async fn the_head_of_an_answer_is_the_answer() {
     for (answer, status) in [
         ("HTTP/1.1 200 OK\r\n\r\n", 200),
         ("HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\n\r\nok", 200),
-        ("HTTP/1.1 202 Accepted\r\ntransfer-encoding: chunked\r\n\r\n2\r\nok\r\n", 202),
+        (
+            "HTTP/1.1 202 Accepted\r\ntransfer-encoding: chunked\r\n\r\n2\r\nok\r\n",
+            202,
+        ),
         ("HTTP/1.1 500 Oops\r\ncontent-length: 7\r\n\r\nno", 500),
         ("HTTP/1.0 200 OK\r\n\r\n", 200),
     ] {
         let (port, held) = lingering(answer).await;
         let url = format!("http://127.0.0.1:{port}/");
-        let called = client.call(&webhook(&url), &delivery(), Timestamp::from_unix_ms(0), wanted()).await;
+        let called = client
+            .call(
+                &webhook(&url),
+                &delivery(),
+                Timestamp::from_unix_ms(0),
+                wanted(),
+            )
+            .await;
         assert_eq!(called, Ok(answered(status)), "{answer}");
         assert!(!held.is_finished());
         held.abort();
@@ -252,17 +330,28 @@ async fn an_address_at_which_nobody_is_does_not_hide_the_next() {
     let within = Duration::from_secs(3);
     let reached = timeout(within, client(&[]).reach(&target, &addresses, within)).await;
     assert!(reached.is_ok_and(|reached| reached.is_ok()));
-    let nobody = client(&[]).reach(&target, &addresses[..2], Duration::from_secs(1)).await;
+    let nobody = client(&[])
+        .reach(&target, &addresses[..2], Duration::from_secs(1))
+        .await;
     assert_eq!(nobody.err(), Some("cannot connect: timed out".to_owned()));
 }
 
 #[tokio::test]
 async fn what_has_ended_meanwhile_is_not_sent() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://127.0.0.1:{}/", listener.local_addr().unwrap().port());
+    let url = format!(
+        "http://127.0.0.1:{}/",
+        listener.local_addr().unwrap().port()
+    );
     let ended = Box::pin(std::future::ready(false));
-    let refused =
-        client(&["127.0.0.1"]).call(&webhook(&url), &delivery(), Timestamp::from_unix_ms(0), ended).await;
+    let refused = client(&["127.0.0.1"])
+        .call(
+            &webhook(&url),
+            &delivery(),
+            Timestamp::from_unix_ms(0),
+            ended,
+        )
+        .await;
     assert!(refused.is_err());
     let (mut stream, _) = listener.accept().await.unwrap();
     let mut read = Vec::new();
@@ -277,7 +366,10 @@ fn receivers_say_when_to_come_back_in_seconds_or_as_a_date() {
         let headers = HeaderMap::from_iter([(RETRY_AFTER, http::HeaderValue::from_static(text))]);
         wait_ms(status, &headers, now)
     };
-    for status in [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE] {
+    for status in [
+        StatusCode::TOO_MANY_REQUESTS,
+        StatusCode::SERVICE_UNAVAILABLE,
+    ] {
         assert_eq!(wait(status, "120"), Some(120_000));
         assert_eq!(wait(status, "Sun, 06 Nov 1994 08:50:07 GMT"), Some(30_000));
         assert_eq!(wait(status, "99999999999999999999999"), Some(u64::MAX));

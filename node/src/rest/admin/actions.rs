@@ -36,7 +36,12 @@ pub async fn cancel_task(
     let caller = who.standing_in_for(app.core.tasks.queries.get(id).await?.client);
     in_role(&app, &caller, id, Role::Client).await?;
     // The timeline names no agent, because none cancelled it.
-    let task = app.core.tasks.cancellation.withdraw_as(None, id, body).await?;
+    let task = app
+        .core
+        .tasks
+        .cancellation
+        .withdraw_as(None, id, body)
+        .await?;
     who.audit("cancel task", &id);
     Answer::ok(&task.client_view())
 }
@@ -55,7 +60,9 @@ pub async fn retry_task(
     body: Body<RetryRequest>,
 ) -> Handled {
     let caller = who.standing_in_for(app.core.tasks.queries.get(id).await?.client);
-    queues::retry(app, caller, key, Id(id), body).await.inspect(|_| who.audit("retry task", &id))
+    queues::retry(app, caller, key, Id(id), body)
+        .await
+        .inspect(|_| who.audit("retry task", &id))
 }
 
 /// Reassigns a pending task to another provider, on behalf of the task's client.
@@ -69,7 +76,9 @@ pub async fn reassign_task(
     body: Body<Reassignment>,
 ) -> Handled {
     let caller = who.standing_in_for(app.core.tasks.queries.get(id).await?.client);
-    tasks::reassign(app, caller, Id(id), body).await.inspect(|_| who.audit("reassign task", &id))
+    tasks::reassign(app, caller, Id(id), body)
+        .await
+        .inspect(|_| who.audit("reassign task", &id))
 }
 
 /// Queues a dead letter again.
@@ -78,7 +87,9 @@ pub async fn reassign_task(
     responses((status = 200, body = Envelope<StatusView<'static>>), Refusals))]
 pub async fn redeliver_message(app: State, who: Administrator, Id(id): Id<MessageId>) -> Handled {
     let caller = who.standing_in_for(app.core.messages.get(id).await?.from);
-    messages::redeliver(app, caller, Id(id)).await.inspect(|_| who.audit("redeliver message", &id))
+    messages::redeliver(app, caller, Id(id))
+        .await
+        .inspect(|_| who.audit("redeliver message", &id))
 }
 
 /// A schedule, for the operator and the owner of its client.
@@ -95,7 +106,11 @@ async fn own_schedule(app: &App, who: &Administrator, id: ScheduleId) -> Result<
 #[utoipa::path(get, path = "/api/v1/admin/schedules/{id}",
     params(("id" = ScheduleId, Path, description = "The schedule.")), security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<ScheduleView>), Refusals))]
-pub async fn show_schedule_by_id(app: State, who: Administrator, Id(id): Id<ScheduleId>) -> Handled {
+pub async fn show_schedule_by_id(
+    app: State,
+    who: Administrator,
+    Id(id): Id<ScheduleId>,
+) -> Handled {
     Answer::ok(&own_schedule(&app, &who, id).await?.view())
 }
 
@@ -113,7 +128,14 @@ pub async fn pause_schedule_by_id(
 ) -> Handled {
     own_schedule(&app, &who, id).await?;
     let schedule = app.core.schedules.set_paused(id, patch.paused).await?;
-    who.audit(if patch.paused { "pause schedule" } else { "resume schedule" }, &id);
+    who.audit(
+        if patch.paused {
+            "pause schedule"
+        } else {
+            "resume schedule"
+        },
+        &id,
+    );
     Answer::ok(&schedule.view())
 }
 
@@ -123,7 +145,11 @@ pub async fn pause_schedule_by_id(
 #[utoipa::path(delete, path = "/api/v1/admin/schedules/{id}",
     params(("id" = ScheduleId, Path, description = "The schedule.")), security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
-pub async fn remove_schedule_by_id(app: State, who: Administrator, Id(id): Id<ScheduleId>) -> Handled {
+pub async fn remove_schedule_by_id(
+    app: State,
+    who: Administrator,
+    Id(id): Id<ScheduleId>,
+) -> Handled {
     own_schedule(&app, &who, id).await?;
     app.core.schedules.delete(id).await?;
     who.audit("delete schedule", &id);

@@ -47,15 +47,22 @@ impl Administrator {
                 address: Some(from),
                 tenant: Tenant::OPERATOR,
             };
-            return Ok(Self(Caller { principal, agent: None, maker: OPERATOR_CREDENTIAL }));
+            return Ok(Self(Caller {
+                principal,
+                agent: None,
+                maker: OPERATOR_CREDENTIAL,
+            }));
         }
         let caller = app.auth.caller(secret, None, from).await?;
         if caller.principal.user.is_none() {
-            let message = "an agent key cannot be used here. Use the operator token or a user token";
+            let message =
+                "an agent key cannot be used here. Use the operator token or a user token";
             return Err(Refusal::saying(ErrorCode::Forbidden, message));
         }
         caller.principal.require(scope)?;
-        app.core.cluster_usage.take_request(caller.principal.credential, caller.principal.tenant)?;
+        app.core
+            .cluster_usage
+            .take_request(caller.principal.credential, caller.principal.tenant)?;
         Ok(Self(caller))
     }
 
@@ -80,7 +87,11 @@ impl Administrator {
 
     /// Logs a change, since its record may not show who made it.
     pub fn audit(&self, action: &'static str, id: &dyn std::fmt::Display) {
-        self.audit_change(&Change { action, id: Some(id.to_string()), ..Change::default() });
+        self.audit_change(&Change {
+            action,
+            id: Some(id.to_string()),
+            ..Change::default()
+        });
     }
 
     /// Like [`Self::audit`], for a change with more fields.
@@ -95,8 +106,15 @@ impl FromRequestParts<Arc<App>> for Administrator {
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refused> {
         let from = Origin::from_request_parts(parts, app).await?.address;
         let secret = presented_secret(&parts.headers);
-        let who = Self::authenticate(app, secret.as_ref(), from, scope_of(parts)).boxed().await?;
-        if chosen(header(&parts.headers, &HeaderName::from_static("x-agent-id"))).is_some() {
+        let who = Self::authenticate(app, secret.as_ref(), from, scope_of(parts))
+            .boxed()
+            .await?;
+        if chosen(header(
+            &parts.headers,
+            &HeaderName::from_static("x-agent-id"),
+        ))
+        .is_some()
+        {
             let message = "this endpoint does not accept X-Agent-ID. Remove the header. To filter a list by agent, \
                 use the query parameter `agent_id`";
             return Err(Refusal::saying(ErrorCode::Forbidden, message).into());

@@ -16,7 +16,9 @@ use crate::rest::extract::{Pair, State};
 use crate::rest::views::{Envelope, Refusals, Removed};
 
 pub fn key_of(Pair(class, name): &Pair<String, String>) -> Result<Key, ErrorCode> {
-    let (class, name) = names::class(class).zip(names::instance(name)).ok_or(ErrorCode::NotFound)?;
+    let (class, name) = names::class(class)
+        .zip(names::instance(name))
+        .ok_or(ErrorCode::NotFound)?;
     Ok(Key { class, name })
 }
 
@@ -40,14 +42,28 @@ pub async fn instance_database(
     path: Pair<String, String>,
 ) -> Result<Response, Refused> {
     let key = key_of(&path)?;
-    let bytes = app.admin.instance_row(&key, who.user()).await?.database_bytes;
+    let bytes = app
+        .admin
+        .instance_row(&key, who.user())
+        .await?
+        .database_bytes;
     let share = app
         .admission
         .large_bytes
-        .take(who.caller().principal.tenant, usize::try_from(bytes).unwrap_or(usize::MAX))
+        .take(
+            who.caller().principal.tenant,
+            usize::try_from(bytes).unwrap_or(usize::MAX),
+        )
         .await?;
-    let file = File { content: app.admin.instance_database(&key, who.user()).await?, _share: share };
-    Ok(([(CONTENT_TYPE, "application/vnd.sqlite3")], Body::from(Bytes::from_owner(file))).into_response())
+    let file = File {
+        content: app.admin.instance_database(&key, who.user()).await?,
+        _share: share,
+    };
+    Ok((
+        [(CONTENT_TYPE, "application/vnd.sqlite3")],
+        Body::from(Bytes::from_owner(file)),
+    )
+        .into_response())
 }
 
 /// A download, which holds its share of the node's memory until the client has read it.
@@ -69,7 +85,11 @@ impl AsRef<[u8]> for File {
     params(("class" = String, Path, description = "The class."), ("name" = String, Path, description = "The instance.")),
     security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
-pub async fn remove_instance(app: State, who: Administrator, path: Pair<String, String>) -> Handled {
+pub async fn remove_instance(
+    app: State,
+    who: Administrator,
+    path: Pair<String, String>,
+) -> Handled {
     let key = key_of(&path)?;
     app.admin.instance_row(&key, who.user()).await?;
     app.hosted.delete_instance(&key).await?;

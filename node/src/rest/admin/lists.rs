@@ -4,8 +4,8 @@ use muster_actors::ports::store::{Page, PageRequest};
 use muster_protocol::admin::live::{AlertRow, ChannelRow, ConnectionRow, NodeRow};
 use muster_protocol::admin::schedule::ScheduleRow;
 use muster_protocol::admin::stored::{
-    AgentRow, AppKeyRow, AppRow, BalanceRow, FailureRow, InstanceRow, KeyRow, MessageRow, NegotiationRow,
-    PaymentChannelRow, QueueRow, StorageRow, TaskRow, TransactionRow, WebhookRow,
+    AgentRow, AppKeyRow, AppRow, BalanceRow, FailureRow, InstanceRow, KeyRow, MessageRow,
+    NegotiationRow, PaymentChannelRow, QueueRow, StorageRow, TaskRow, TransactionRow, WebhookRow,
 };
 use muster_protocol::admin::{self, Filter, Listing, Overview, Typed};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -66,7 +66,11 @@ impl ListQuery {
             &self.created_after,
             &self.created_before,
         ];
-        self.parent.is_some() || filters.into_iter().flatten().any(|text| !text.trim().is_empty())
+        self.parent.is_some()
+            || filters
+                .into_iter()
+                .flatten()
+                .any(|text| !text.trim().is_empty())
     }
 
     /// Returns whether child tasks are omitted. A filtered list includes them, so that a search finds every match.
@@ -114,29 +118,63 @@ impl ListQuery {
             only_top_level: self.is_top_level(),
             ..Filter::read(listing, who.user(), typed)?
         };
-        let page = PageParams { limit: self.limit, cursor: self.cursor.clone() }.request(app)?;
+        let page = PageParams {
+            limit: self.limit,
+            cursor: self.cursor.clone(),
+        }
+        .request(app)?;
         Ok(app.admin.list(listing.list, filter, page).await?)
     }
 }
 
 fn parameters(listing: &Listing) -> Vec<Parameter> {
     let text = |name: &str, description: &str, values: Option<Vec<&str>>| {
-        let parameter =
-            ParameterBuilder::new().name(name).parameter_in(ParameterIn::Query).required(Required::False);
-        let schema = ObjectBuilder::new().schema_type(Type::String).enum_values(values);
-        parameter.description(Some(description)).schema(Some(schema)).build()
+        let parameter = ParameterBuilder::new()
+            .name(name)
+            .parameter_in(ParameterIn::Query)
+            .required(Required::False);
+        let schema = ObjectBuilder::new()
+            .schema_type(Type::String)
+            .enum_values(values);
+        parameter
+            .description(Some(description))
+            .schema(Some(schema))
+            .build()
     };
     let filters = [
         Some(text("q", &format!("{}.", listing.searches), None)),
-        (!listing.statuses.is_empty())
-            .then(|| text("status", "Filters by status.", Some(listing.statuses.to_vec()))),
-        listing.by_agent.then(|| text("agent_id", "Filters by agent.", None)),
-        listing.by_capability.then(|| text("capability", "Filters by capability.", None)),
+        (!listing.statuses.is_empty()).then(|| {
+            text(
+                "status",
+                "Filters by status.",
+                Some(listing.statuses.to_vec()),
+            )
+        }),
+        listing
+            .by_agent
+            .then(|| text("agent_id", "Filters by agent.", None)),
+        listing
+            .by_capability
+            .then(|| text("capability", "Filters by capability.", None)),
     ];
-    let selection = ["tags", "error_type", "failed_step", "created_after", "created_before"];
-    let selection =
-        selection.map(|name| listing.by_selection.then(|| text(name, "As in `GET /tasks`.", None)));
-    filters.into_iter().chain(selection).flatten().chain(PageParams::into_params(|| None)).collect()
+    let selection = [
+        "tags",
+        "error_type",
+        "failed_step",
+        "created_after",
+        "created_before",
+    ];
+    let selection = selection.map(|name| {
+        listing
+            .by_selection
+            .then(|| text(name, "As in `GET /tasks`.", None))
+    });
+    filters
+        .into_iter()
+        .chain(selection)
+        .flatten()
+        .chain(PageParams::into_params(|| None))
+        .collect()
 }
 
 macro_rules! lists {
@@ -262,18 +300,40 @@ pub async fn find(
     who: &Administrator,
     text: &str,
 ) -> Result<Vec<(&'static Listing, Page<Json>)>, Refused> {
-    let filter = Filter::read(&admin::AGENTS, who.user(), Typed { q: Some(text), ..Typed::default() })?;
+    let filter = Filter::read(
+        &admin::AGENTS,
+        who.user(),
+        Typed {
+            q: Some(text),
+            ..Typed::default()
+        },
+    )?;
     let listings: &[&Listing] = match (filter.id(), &filter.text) {
         (Some(_), _) => &admin::LISTINGS,
-        (None, Some(_)) => &[&admin::AGENTS, &admin::TASKS, &admin::CONNECTIONS, &admin::CHANNELS],
+        (None, Some(_)) => &[
+            &admin::AGENTS,
+            &admin::TASKS,
+            &admin::CONNECTIONS,
+            &admin::CHANNELS,
+        ],
         (None, None) => &[],
     };
     let mut found = Vec::new();
     // A failed task would be found once more as a group of its own.
-    for listing in listings.iter().filter(|listing| listing.list != admin::FAILURES.list) {
+    for listing in listings
+        .iter()
+        .filter(|listing| listing.list != admin::FAILURES.list)
+    {
         let page = app
             .admin
-            .list(listing.list, filter.clone(), PageRequest { limit: MATCHES_PER_LIST, after: None })
+            .list(
+                listing.list,
+                filter.clone(),
+                PageRequest {
+                    limit: MATCHES_PER_LIST,
+                    after: None,
+                },
+            )
             .await?;
         if !page.items.is_empty() {
             found.push((*listing, page));

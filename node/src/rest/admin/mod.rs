@@ -75,7 +75,12 @@ pub async fn set_user_status(
     Id(id): Id<UserId>,
     Body(new): Body<NewUserStatus>,
 ) -> Handled {
-    Answer::ok(&app.core.accounts.suspend_user(id, new.status == UserStatus::Suspended).await?)
+    Answer::ok(
+        &app.core
+            .accounts
+            .suspend_user(id, new.status == UserStatus::Suspended)
+            .await?,
+    )
 }
 
 /// Options of a new credential.
@@ -109,7 +114,12 @@ impl NewToken {
             }
             Some(list) => Scopes::of(list),
         };
-        Ok(Terms { label: self.label, scopes, expires_at: self.expires_at, ..Terms::default() })
+        Ok(Terms {
+            label: self.label,
+            scopes,
+            expires_at: self.expires_at,
+            ..Terms::default()
+        })
     }
 }
 
@@ -117,11 +127,23 @@ impl NewToken {
 #[utoipa::path(post, path = "/api/v1/admin/users/{id}/tokens", request_body = NewToken,
     params(("id" = UserId, Path, description = "The user.")),
     responses((status = 201, body = Envelope<Issued>), Refusals))]
-pub async fn create_token(app: State, _: Operator, Id(id): Id<UserId>, Body(new): Body<NewToken>) -> Handled {
+pub async fn create_token(
+    app: State,
+    _: Operator,
+    Id(id): Id<UserId>,
+    Body(new): Body<NewToken>,
+) -> Handled {
     let user = app.core.accounts.user(id).await?;
-    let (credential, secret) =
-        app.auth.issue(CredentialKind::UserToken, Owner::User(user.id), new.terms(&app)?);
-    let added = app.core.accounts.add_credential(credential.clone(), secret.hash()).await;
+    let (credential, secret) = app.auth.issue(
+        CredentialKind::UserToken,
+        Owner::User(user.id),
+        new.terms(&app)?,
+    );
+    let added = app
+        .core
+        .accounts
+        .add_credential(credential.clone(), secret.hash())
+        .await;
     added.map_err(|error| error.at(limit!(app.config.limits, credentials_per_owner_max)))?;
     Answer::created(&Issued::new(&credential, &secret))
 }
@@ -132,8 +154,17 @@ pub async fn create_token(app: State, _: Operator, Id(id): Id<UserId>, Body(new)
     responses((status = 200, body = Envelope<Vec<CredentialView>>), Refusals))]
 pub async fn list_tokens(app: State, _: Operator, Id(id): Id<UserId>) -> Handled {
     let user = app.core.accounts.user(id).await?;
-    let credentials = app.core.accounts.credentials_of(Owner::User(user.id)).await?;
-    Answer::ok(&credentials.iter().map(CredentialView::from).collect::<Vec<_>>())
+    let credentials = app
+        .core
+        .accounts
+        .credentials_of(Owner::User(user.id))
+        .await?;
+    Answer::ok(
+        &credentials
+            .iter()
+            .map(CredentialView::from)
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// Revocation options.
@@ -159,9 +190,16 @@ pub async fn revoke_token(
     Body(said): Body<RevokeToken>,
 ) -> Handled {
     let derived = asked.derived || said.derived;
-    let (revoked, closed) =
-        app.core.accounts.revoke(Owner::User(user), token, derived, "credential revoked").await?;
-    Answer::ok(&Revoked { revoked: true, connections_closed: Some(closed), credentials: revoked })
+    let (revoked, closed) = app
+        .core
+        .accounts
+        .revoke(Owner::User(user), token, derived, "credential revoked")
+        .await?;
+    Answer::ok(&Revoked {
+        revoked: true,
+        connections_closed: Some(closed),
+        credentials: revoked,
+    })
 }
 
 /// A new status.
@@ -200,7 +238,11 @@ pub async fn show_cluster(app: State, _: Operator) -> Handled {
 pub fn cluster_status(app: &crate::app::App) -> Status {
     match &app.nodes {
         Some(nodes) => nodes.status(),
-        None => Status::alone(&app.config.cluster.name, app.core.cluster.me(), app.core.is_draining()),
+        None => Status::alone(
+            &app.config.cluster.name,
+            app.core.cluster.me(),
+            app.core.is_draining(),
+        ),
     }
 }
 
@@ -262,5 +304,7 @@ pub async fn move_clock(app: State, _: Operator, Body(request): Body<MoveClock>)
         app.core.maintenance.purge(&app.closing).await;
         app.core.maintenance.shrink(&app.closing).await?;
     }
-    Answer::ok(&ClockMoved { now: app.core.environment.now() })
+    Answer::ok(&ClockMoved {
+        now: app.core.environment.now(),
+    })
 }

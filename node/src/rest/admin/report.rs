@@ -29,5 +29,9 @@ pub async fn load(
 ) -> Result<(TaskReport, Task, Vec<Role>), Refused> {
     let caller = who.standing_in_for(app.core.tasks.queries.get_without_input(id).await?.client);
     let (task, roles) = tasks::visible(app, &caller, id).await?;
-    Ok((Box::pin(app.admin.report(&task, who.user(), &roles)).await?, task, roles))
+    Ok((
+        Box::pin(app.admin.report(&task, who.user(), &roles)).await?,
+        task,
+        roles,
+    ))
 }

@@ -10,16 +10,23 @@ use muster_protocol::realtime::app::{App, KeyKind};
 
 use crate::rest::extract::State;
 
-pub(crate) async fn check(app: &State, owner: UserId, settings: &EndUserSettings) -> Result<(), Refusal> {
+pub(crate) async fn check(
+    app: &State,
+    owner: UserId,
+    settings: &EndUserSettings,
+) -> Result<(), Refusal> {
     // An older node would drop these settings when it saves the app.
     app.core.upgrades.require(Feature::Waits).await?;
     if !settings.has_only_released_fields() {
         app.core.upgrades.require(Feature::StepRecords).await?;
     }
     settings.check(owner, &app.config.limits)?;
-    let Some(provider) = &settings.jwks else { return Ok(()) };
+    let Some(provider) = &settings.jwks else {
+        return Ok(());
+    };
     let checked = app.end_users.jwks.client.check(&provider.url).await;
-    checked.map_err(|problem| Refusal::field(ErrorCode::InvalidPayload, "end_users.jwks.url", problem))
+    checked
+        .map_err(|problem| Refusal::field(ErrorCode::InvalidPayload, "end_users.jwks.url", problem))
 }
 
 /// Sets or removes an app's settings for end users, if `settings` is given. Either way the settings' agent must be
@@ -32,10 +39,16 @@ pub(crate) fn apply(
 ) -> Result<(), Refusal> {
     if let Some(settings) = settings {
         let new_key = || KeyKind::Secret(hex(&app.core.environment.random::<32>()));
-        changed.signing_key = settings.as_ref().map(|_| changed.signing_key.take().unwrap_or_else(new_key));
+        changed.signing_key = settings
+            .as_ref()
+            .map(|_| changed.signing_key.take().unwrap_or_else(new_key));
         changed.end_users.clone_from(settings);
     }
-    if changed.end_users.as_ref().is_some_and(|settings| !agents.contains(&settings.agent_id)) {
+    if changed
+        .end_users
+        .as_ref()
+        .is_some_and(|settings| !agents.contains(&settings.agent_id))
+    {
         return Err(Refusal::field(
             ErrorCode::InvalidPayload,
             "end_users.agent_id",

@@ -85,13 +85,20 @@ pub async fn list(
     let request = ListRequest {
         owner: party.owner(&app, params.external_client)?,
         search: params.search.as_deref().and_then(TitleSearch::new),
-        page: PageParams { limit: params.limit, cursor: params.cursor }.request(&app)?,
+        page: PageParams {
+            limit: params.limit,
+            cursor: params.cursor,
+        }
+        .request(&app)?,
     };
     let page = match params.after.zip(params.wait_ms) {
         None => app.core.conversations.list(request).await?,
         Some((known, wait_ms)) => {
-            let waiting =
-                app.core.connections.waiting(party.principal(), "conversations", app.closing.child_token());
+            let waiting = app.core.connections.waiting(
+                party.principal(),
+                "conversations",
+                app.closing.child_token(),
+            );
             let deadline = async {
                 tokio::select! {
                     () = tokio::time::sleep(Duration::from_millis(wait_ms.min(WAIT_MS_MAX))) => {}
@@ -100,7 +107,12 @@ pub async fn list(
                     () = app.end_users.ended(party.end_user()) => {}
                 }
             };
-            Box::pin(app.core.conversations.list_when_changed(request, &known, deadline)).await?
+            Box::pin(
+                app.core
+                    .conversations
+                    .list_when_changed(request, &known, deadline),
+            )
+            .await?
         }
     };
     Ok(Answer::page(&page, Conversation::view)?.at_revision(revision(&page.items, page.total)))
@@ -116,7 +128,13 @@ pub async fn show(
     Id(name): Id<String>,
     Params(of): Params<OwnerParams>,
 ) -> Handled {
-    Answer::ok(&app.core.conversations.get(id_of(&app, &party, &name, of.external_client)?).await?.view())
+    Answer::ok(
+        &app.core
+            .conversations
+            .get(id_of(&app, &party, &name, of.external_client)?)
+            .await?
+            .view(),
+    )
 }
 
 /// Sets a conversation's title, metadata or head.
@@ -131,7 +149,11 @@ pub async fn update(
     Body(patch): Body<ConversationPatch>,
 ) -> Handled {
     Answer::ok(
-        &app.core.conversations.patch(id_of(&app, &party, &name, of.external_client)?, patch).await?.view(),
+        &app.core
+            .conversations
+            .patch(id_of(&app, &party, &name, of.external_client)?, patch)
+            .await?
+            .view(),
     )
 }
 
@@ -147,7 +169,10 @@ pub async fn remove(
     Id(name): Id<String>,
     Params(of): Params<OwnerParams>,
 ) -> Handled {
-    app.core.conversations.delete(id_of(&app, &party, &name, of.external_client)?).await?;
+    app.core
+        .conversations
+        .delete(id_of(&app, &party, &name, of.external_client)?)
+        .await?;
     Answer::ok(&Removed { removed: true })
 }
 
@@ -190,12 +215,26 @@ pub async fn send(
         )
         .into());
     }
-    request.external_client =
-        party.owner(&app, of.external_client.or(request.external_client))?.external_client;
+    request.external_client = party
+        .owner(&app, of.external_client.or(request.external_client))?
+        .external_client;
     request.key = request.key.or(key_text(&app, &headers)?);
-    let (turn, is_new) = app.core.conversations.send(party.sender()?, &name, request).await?;
-    let turn = Box::pin(app.core.files.present_turn(turn, of.files.unwrap_or_default())).await?;
-    if is_new { Answer::created(&turn) } else { Answer::ok(&turn) }
+    let (turn, is_new) = app
+        .core
+        .conversations
+        .send(party.sender()?, &name, request)
+        .await?;
+    let turn = Box::pin(
+        app.core
+            .files
+            .present_turn(turn, of.files.unwrap_or_default()),
+    )
+    .await?;
+    if is_new {
+        Answer::created(&turn)
+    } else {
+        Answer::ok(&turn)
+    }
 }
 
 /// Which turns.
@@ -217,7 +256,10 @@ pub struct TurnsParams {
 }
 
 fn history_page(app: &App, params: &PageParams) -> Result<PageRequest, Refusal> {
-    Ok(PageRequest { limit: params.limit.unwrap_or(HistoryParams::TURNS), ..params.request(app)? })
+    Ok(PageRequest {
+        limit: params.limit.unwrap_or(HistoryParams::TURNS),
+        ..params.request(app)?
+    })
 }
 
 /// Returns the latest turns of the conversation's current branch, oldest first.
@@ -230,10 +272,26 @@ pub async fn turns(
     Id(name): Id<String>,
     Params(params): Params<TurnsParams>,
 ) -> Handled {
-    let page = history_page(&app, &PageParams { limit: params.limit, cursor: params.cursor })?;
+    let page = history_page(
+        &app,
+        &PageParams {
+            limit: params.limit,
+            cursor: params.cursor,
+        },
+    )?;
     let id = id_of(&app, &party, &name, params.external_client)?;
-    let page = app.core.conversations.history(party.requester(), id, params.task_id, page).await?;
-    Answer::page(&app.core.conversations.present(page, params.files.unwrap_or_default()).await?, Json::of)
+    let page = app
+        .core
+        .conversations
+        .history(party.requester(), id, params.task_id, page)
+        .await?;
+    Answer::page(
+        &app.core
+            .conversations
+            .present(page, params.files.unwrap_or_default())
+            .await?,
+        Json::of,
+    )
 }
 
 /// Which turns of a task's history.
@@ -265,11 +323,30 @@ pub async fn history(
     app: State,
     party: Party,
     Id(id): Id<TaskId>,
-    Params(WindowParams { after, last, limit, cursor, files }): Params<WindowParams>,
+    Params(WindowParams {
+        after,
+        last,
+        limit,
+        cursor,
+        files,
+    }): Params<WindowParams>,
 ) -> Handled {
-    let (window, page) = (Window { after, last }, history_page(&app, &PageParams { limit, cursor })?);
-    let page = app.core.conversations.history_of_task(party.requester(), id, window, page).await?;
-    Answer::page(&app.core.conversations.present(page, files.unwrap_or_default()).await?, Json::of)
+    let (window, page) = (
+        Window { after, last },
+        history_page(&app, &PageParams { limit, cursor })?,
+    );
+    let page = app
+        .core
+        .conversations
+        .history_of_task(party.requester(), id, window, page)
+        .await?;
+    Answer::page(
+        &app.core
+            .conversations
+            .present(page, files.unwrap_or_default())
+            .await?,
+        Json::of,
+    )
 }
 
 /// A conversation was stopped.
@@ -292,7 +369,10 @@ pub async fn stop(
     Params(of): Params<OwnerParams>,
     Body(request): Body<Stop>,
 ) -> Handled {
-    let (conversations, id) = (&app.core.conversations, id_of(&app, &party, &name, of.external_client)?);
+    let (conversations, id) = (
+        &app.core.conversations,
+        id_of(&app, &party, &name, of.external_client)?,
+    );
     let cancelled = match request.descendants {
         Some(true) => conversations.stop_descendants(id).await?,
         _ => conversations.stop(id).await?,
@@ -338,13 +418,22 @@ pub async fn events(
 ) -> Result<Response, Refused> {
     let id = id_of(&app, &party, &name, params.external_client)?;
     stream_events::admit(&app, party.principal())?;
-    let resumed =
-        headers.get("last-event-id").and_then(|id| id.to_str().ok()).or(params.last_event_id.as_deref());
-    let after = resumed.and_then(|id| id.trim().parse().ok()).or(params.after_version);
+    let resumed = headers
+        .get("last-event-id")
+        .and_then(|id| id.to_str().ok())
+        .or(params.last_event_id.as_deref());
+    let after = resumed
+        .and_then(|id| id.trim().parse().ok())
+        .or(params.after_version);
     let (version, events) = app
         .core
         .conversations
-        .follow(id, after, party.end_user().is_some(), params.files.unwrap_or_default())
+        .follow(
+            id,
+            after,
+            party.end_user().is_some(),
+            params.files.unwrap_or_default(),
+        )
         .await?;
     // Send an id at once, so that a reader that is cut off before its first event resumes here.
     let mut opening = format!("id: {version}\n").into_bytes();
@@ -352,7 +441,12 @@ pub async fn events(
     opening.push(b'\n');
     let encoded = events.map(|event| {
         let mut out = Vec::new();
-        write_event(&mut out, Some(Place::After(event.version)), event.name, event.data.as_bytes());
+        write_event(
+            &mut out,
+            Some(Place::After(event.version)),
+            event.name,
+            event.data.as_bytes(),
+        );
         out
     });
     let encoded = stream::iter([opening]).chain(encoded).map(Bytes::from);

@@ -29,7 +29,12 @@ pub async fn read_state(
     Id(id): Id<TaskId>,
     Params(StateParams { name }): Params<StateParams>,
 ) -> Handled {
-    Answer::ok(&app.core.conversations.state_before(caller.acting()?, id, name.unwrap_or_default()).await?)
+    Answer::ok(
+        &app.core
+            .conversations
+            .state_before(caller.acting()?, id, name.unwrap_or_default())
+            .await?,
+    )
 }
 
 /// A state was accepted.
@@ -50,6 +55,9 @@ pub async fn keep_state(
     Id(id): Id<TaskId>,
     Body(request): Body<KeepRequest>,
 ) -> Handled {
-    app.core.conversations.keep_state(caller.acting()?, id, request).await?;
+    app.core
+        .conversations
+        .keep_state(caller.acting()?, id, request)
+        .await?;
     Answer::ok(&KeptState { task_id: id })
 }

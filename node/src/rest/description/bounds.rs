@@ -21,11 +21,19 @@ fn fields(limits: &Limits) -> Vec<(&'static str, &'static str, Value)> {
         ("AgentChanges", "capabilities", capabilities.clone()),
         ("AgentChanges", "name", name.clone()),
         ("Batch", "messages", items(limits.message_batch_max)),
-        ("ChunkRequest", "content", text(0, limits.chunk_content_bytes_max)),
+        (
+            "ChunkRequest",
+            "content",
+            text(0, limits.chunk_content_bytes_max),
+        ),
         ("ChunkRequest", "idempotency_key", key.clone()),
         ("Claims", "agents", items(limits.page_items_max)),
         ("MessageRequest", "dedup_key", key),
-        ("MessageRequest", "type", text(1, limits.message_type_chars_max)),
+        (
+            "MessageRequest",
+            "type",
+            text(1, limits.message_type_chars_max),
+        ),
         ("NewMessage", "content", note),
         ("NewTeam", "name", name.clone()),
         ("NewToken", "label", name.clone()),
@@ -35,8 +43,16 @@ fn fields(limits: &Limits) -> Vec<(&'static str, &'static str, Value)> {
         ("Registration", "did", did),
         ("Registration", "name", name),
         ("Rejection", "reason", reason),
-        ("RejectRequest", "reason", text(0, limits.negotiation_reason_chars_max)),
-        ("TaskRequest", "capability", text(1, limits.capability_chars_max)),
+        (
+            "RejectRequest",
+            "reason",
+            text(0, limits.negotiation_reason_chars_max),
+        ),
+        (
+            "TaskRequest",
+            "capability",
+            text(1, limits.capability_chars_max),
+        ),
     ]
 }
 
@@ -44,17 +60,26 @@ fn fields(limits: &Limits) -> Vec<(&'static str, &'static str, Value)> {
 pub fn add(document: &mut Value, limits: &Limits) {
     for (schema, field, bounds) in fields(limits) {
         let at = format!("/components/schemas/{schema}/properties/{field}");
-        if let (Some(Value::Object(field)), Value::Object(bounds)) = (document.pointer_mut(&at), bounds) {
+        if let (Some(Value::Object(field)), Value::Object(bounds)) =
+            (document.pointer_mut(&at), bounds)
+        {
             merge(field, bounds);
         }
     }
     let paths = document.get_mut("paths").and_then(Value::as_object_mut);
     for (path, item) in paths.into_iter().flatten() {
-        let most =
-            if path.ends_with("/discover") { limits.discover_results_max } else { limits.page_items_max };
+        let most = if path.ends_with("/discover") {
+            limits.discover_results_max
+        } else {
+            limits.page_items_max
+        };
         let operations = item.as_object_mut().into_iter().flat_map(Map::values_mut);
-        let parameters = operations.filter_map(|operation| operation.get_mut("parameters")?.as_array_mut());
-        for parameter in parameters.flatten().filter(|parameter| parameter["name"] == "limit") {
+        let parameters =
+            operations.filter_map(|operation| operation.get_mut("parameters")?.as_array_mut());
+        for parameter in parameters
+            .flatten()
+            .filter(|parameter| parameter["name"] == "limit")
+        {
             parameter["schema"]["minimum"] = 1.into();
             parameter["schema"]["maximum"] = most.into();
         }
@@ -90,7 +115,14 @@ mod tests {
             }
         }
         let parameters = &document["paths"]["/api/v1/agents/discover"]["get"]["parameters"];
-        let limit = parameters.as_array().unwrap().iter().find(|parameter| parameter["name"] == "limit");
-        assert_eq!(limit.unwrap()["schema"]["maximum"], limits.discover_results_max);
+        let limit = parameters
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|parameter| parameter["name"] == "limit");
+        assert_eq!(
+            limit.unwrap()["schema"]["maximum"],
+            limits.discover_results_max
+        );
     }
 }

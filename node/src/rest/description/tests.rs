@@ -32,7 +32,9 @@ fn operations(document: &Value) -> Vec<(String, Value)> {
 #[test]
 fn every_operation_has_an_id_of_its_own_a_tag_and_who_may_call_it() {
     let document = document();
-    let schemes = document["components"]["securitySchemes"].as_object().unwrap();
+    let schemes = document["components"]["securitySchemes"]
+        .as_object()
+        .unwrap();
     let mut ids = BTreeMap::new();
     for (name, operation) in operations(&document) {
         let id = operation["operationId"].as_str().unwrap().to_owned();
@@ -43,7 +45,10 @@ fn every_operation_has_an_id_of_its_own_a_tag_and_who_may_call_it() {
         }
         for way in operation["security"].as_array().unwrap() {
             assert!(
-                way.as_object().unwrap().keys().all(|scheme| schemes.contains_key(scheme)),
+                way.as_object()
+                    .unwrap()
+                    .keys()
+                    .all(|scheme| schemes.contains_key(scheme)),
                 "{name}: {way}"
             );
         }
@@ -55,11 +60,16 @@ fn every_answer_has_a_schema() {
     for (name, operation) in operations(&document()) {
         for (status, answer) in operation["responses"].as_object().unwrap() {
             let content = answer.get("content").and_then(Value::as_object);
-            let has_schema =
-                content.is_some_and(|content| content.values().all(|one| one.get("schema").is_some()));
+            let has_schema = content
+                .is_some_and(|content| content.values().all(|one| one.get("schema").is_some()));
             // There is nothing in a 204 that could have one.
             assert!(has_schema != (status == "204"), "{name}: {status}");
-            assert!(answer["description"].as_str().is_some_and(|text| !text.is_empty()), "{name}: {status}");
+            assert!(
+                answer["description"]
+                    .as_str()
+                    .is_some_and(|text| !text.is_empty()),
+                "{name}: {status}"
+            );
         }
         let says = |status| operation["responses"].get(status).is_some();
         if name.contains(" /v1/") {
@@ -96,8 +106,10 @@ fn only_errors_are_shared_and_few_are_written_out() {
 fn every_reference_leads_somewhere() {
     let document = document();
     let names = references(&document);
-    let missing: Vec<&String> =
-        names.iter().filter(|name| document["components"]["schemas"].get(name).is_none()).collect();
+    let missing: Vec<&String> = names
+        .iter()
+        .filter(|name| document["components"]["schemas"].get(name).is_none())
+        .collect();
     assert!(missing.is_empty() && names.len() > 100, "{missing:?}");
 }
 
@@ -107,16 +119,23 @@ fn nothing_is_anything_or_null() {
     let document = document();
     let mut choices = 0;
     visit(&document, &mut |value| {
-        let Some(choice) = value.get("oneOf").and_then(Value::as_array) else { return };
+        let Some(choice) = value.get("oneOf").and_then(Value::as_array) else {
+            return;
+        };
         choices += 1;
-        let may_be_null = choice.iter().filter(|schema| takes_anything(schema) || schema["type"] == "null");
+        let may_be_null = choice
+            .iter()
+            .filter(|schema| takes_anything(schema) || schema["type"] == "null");
         assert!(may_be_null.count() <= 1, "{value}");
     });
     assert!(choices > 50, "{choices}");
     let mut before =
         json!({ "p": { "oneOf": [{ "type": "null" }, { "$ref": "#/components/schemas/Json" }] } });
     plain_nulls(&mut before);
-    assert_eq!(before, json!({ "p": { "$ref": "#/components/schemas/Json" } }));
+    assert_eq!(
+        before,
+        json!({ "p": { "$ref": "#/components/schemas/Json" } })
+    );
 }
 
 #[test]
@@ -128,7 +147,10 @@ fn requests_may_give_amounts_as_numbers_and_answers_do_not() {
     assert!(amount("NewTransfer", "amount").contains("AmountGiven"));
     assert!(amount("NegotiationRequest", "amount").contains("AmountGiven"));
     let shown = amount("Negotiation", "base_price");
-    assert!(shown.contains("/Amount") && !shown.contains("AmountGiven"), "{shown}");
+    assert!(
+        shown.contains("/Amount") && !shown.contains("AmountGiven"),
+        "{shown}"
+    );
     // Types of requests are no types of answers, or the answers would seem to give numbers.
     for (name, operation) in operations(&document) {
         let reached = reached(&document, references(&operation["responses"]));

@@ -38,9 +38,19 @@ pub async fn claim_for(
     is_repeatable: bool,
 ) -> Result<Vec<Arc<Job>>, Refused> {
     let (queues, agent) = (&app.core.queues, caller.acting()?.id);
-    let wait = app.core.connections.waiting(&caller.principal, "claim", app.closing.child_token());
-    let over = async { gone.run_until_cancelled(wait.ended().cancelled()).await.unwrap_or_default() };
-    let jobs = queues.workers.claim(agent, caller.principal.credential, request, over).await?;
+    let wait = app
+        .core
+        .connections
+        .waiting(&caller.principal, "claim", app.closing.child_token());
+    let over = async {
+        gone.run_until_cancelled(wait.ended().cancelled())
+            .await
+            .unwrap_or_default()
+    };
+    let jobs = queues
+        .workers
+        .claim(agent, caller.principal.credential, request, over)
+        .await?;
     if gone.is_cancelled() && (jobs.is_empty() || !is_repeatable) {
         queues.calls.release_undelivered(&jobs).await;
         // The caller has disconnected. This error lets a retry with the same idempotency key run again.
@@ -83,8 +93,16 @@ pub async fn claim_one(
     Id(id): Id<TaskId>,
     Body(lease): Body<LeaseRequest>,
 ) -> Handled {
-    let worker = Worker { agent: caller.acting()?.id, socket: None };
-    let (job, _) = app.core.queues.calls.apply(id, Event::Claim(worker, lease.read()?)).await?;
+    let worker = Worker {
+        agent: caller.acting()?.id,
+        socket: None,
+    };
+    let (job, _) = app
+        .core
+        .queues
+        .calls
+        .apply(id, Event::Claim(worker, lease.read()?))
+        .await?;
     Answer::ok(&app.core.tasks.assignments.of_claim(&job).await?)
 }
 
@@ -95,17 +113,34 @@ pub struct Renewed {
     pub lease_expires_at: Option<Timestamp>,
 }
 
-pub async fn renew_for(app: &App, caller: &Caller, id: TaskId, renewal: Renewal) -> Result<Renewed, Refused> {
+pub async fn renew_for(
+    app: &App,
+    caller: &Caller,
+    id: TaskId,
+    renewal: Renewal,
+) -> Result<Renewed, Refused> {
     let (attempt, act) = renewal.read(&app.config.limits)?;
-    let (job, _) = app.core.queues.calls.call(caller.acting()?.id.into(), id, attempt, act).await?;
-    Ok(Renewed { lease_expires_at: job.work.lease_expires_at() })
+    let (job, _) = app
+        .core
+        .queues
+        .calls
+        .call(caller.acting()?.id.into(), id, attempt, act)
+        .await?;
+    Ok(Renewed {
+        lease_expires_at: job.work.lease_expires_at(),
+    })
 }
 
 /// Renews the lease on a task, and may report progress, ask questions or save a checkpoint.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/renew", request_body = Renewal,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<Renewed>), Refusals))]
-pub async fn renew(app: State, caller: Caller, Id(id): Id<TaskId>, Body(renewal): Body<Renewal>) -> Handled {
+pub async fn renew(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Body(renewal): Body<Renewal>,
+) -> Handled {
     Answer::ok(&renew_for(&app, &caller, id, renewal).await?)
 }
 
@@ -120,7 +155,11 @@ pub async fn release_for(
     release: Release,
 ) -> Result<Released, Refused> {
     let (attempt, act) = release.read(&app.config.limits)?;
-    app.core.queues.calls.call(caller.acting()?.id.into(), id, attempt, act).await?;
+    app.core
+        .queues
+        .calls
+        .call(caller.acting()?.id.into(), id, attempt, act)
+        .await?;
     Ok(Released {})
 }
 
@@ -144,9 +183,17 @@ pub async fn release(
 #[utoipa::path(get, path = "/api/v1/tasks/dead-letters", params(PageParams),
     responses((status = 200, body = Envelope<Vec<TaskView<'static>>>), Refusals))]
 pub async fn dead_letters(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
-    let of = caller.principal.agent.map(Owner::Agent).or(caller.principal.user.map(Owner::User));
-    let page =
-        app.core.tasks.queries.dead_letters(of.ok_or(ErrorCode::Forbidden)?, page.request(&app)?).await?;
+    let of = caller
+        .principal
+        .agent
+        .map(Owner::Agent)
+        .or(caller.principal.user.map(Owner::User));
+    let page = app
+        .core
+        .tasks
+        .queries
+        .dead_letters(of.ok_or(ErrorCode::Forbidden)?, page.request(&app)?)
+        .await?;
     Answer::page(&page, |task| Json::of(&shown(&caller, task)))
 }
 
@@ -169,7 +216,12 @@ pub async fn retry(
     if !client.status.may_connect() {
         return Err(ErrorCode::AgentUnavailable.into());
     }
-    let retry = app.core.tasks.retries.retry(&client, old, &request, key).await?;
+    let retry = app
+        .core
+        .tasks
+        .retries
+        .retry(&client, old, &request, key)
+        .await?;
     Answer::created(&NewTask::of(&app, &retry).await)
 }
 
@@ -190,10 +242,16 @@ pub async fn accept(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
 #[utoipa::path(get, path = "/api/v1/queues", params(PageParams), responses((status = 200, body = Envelope<Vec<QueueView>>), Refusals))]
 pub async fn list_queues(app: State, caller: Caller, Params(page): Params<PageParams>) -> Handled {
     const QUEUES_PER_PAGE: usize = 200;
-    let page = PageRequest { limit: page.limit.unwrap_or(QUEUES_PER_PAGE), ..page.request(&app)? };
-    let viewer = caller
-        .agent
-        .as_ref()
-        .map_or(Viewer { agent: None, owner: caller.principal.user }, |agent| agent.viewer());
+    let page = PageRequest {
+        limit: page.limit.unwrap_or(QUEUES_PER_PAGE),
+        ..page.request(&app)?
+    };
+    let viewer = caller.agent.as_ref().map_or(
+        Viewer {
+            agent: None,
+            owner: caller.principal.user,
+        },
+        |agent| agent.viewer(),
+    );
     Answer::page(&app.core.queues.stats.list(&viewer, page).await?, Json::of)
 }

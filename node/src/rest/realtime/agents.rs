@@ -34,7 +34,9 @@ pub async fn known(
         Err(refusal) if refusal.code == ErrorCode::StoreUnavailable => return Err(refusal),
         Err(_) => return Ok(None),
     };
-    let Some(agent) = &caller.agent else { return Ok(None) };
+    let Some(agent) = &caller.agent else {
+        return Ok(None);
+    };
     if caller.principal.require(scope).is_err() {
         return Ok(None);
     }
@@ -48,11 +50,19 @@ pub async fn known(
 /// The agent's metadata, which other peers see.
 pub fn metadata(caller: &Caller) -> Option<Json> {
     let agent = caller.agent.as_ref()?;
-    Some(Json::of(&AgentMetadata { name: &agent.name, capabilities: &agent.capabilities }))
+    Some(Json::of(&AgentMetadata {
+        name: &agent.name,
+        capabilities: &agent.capabilities,
+    }))
 }
 
 /// An agent's permissions as a peer.
 pub fn grant(caller: &Caller, bound: &BoundApp) -> Option<Grant> {
     let peer = peer_of(caller.agent.as_ref()?.id);
-    Some(Grant::of_agent(bound, &caller.principal, peer, metadata(caller)))
+    Some(Grant::of_agent(
+        bound,
+        &caller.principal,
+        peer,
+        metadata(caller),
+    ))
 }

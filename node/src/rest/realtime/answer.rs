@@ -99,7 +99,10 @@ pub fn in_its_form(response: Response<Body>) -> Response<Body> {
         status if status.is_server_error() => Problem::InternalError,
         _ => Problem::InvalidRequest,
     };
-    let message = response.extensions().get::<Refusal>().and_then(|refusal| refusal.message.clone());
+    let message = response
+        .extensions()
+        .get::<Refusal>()
+        .and_then(|refusal| refusal.message.clone());
     let mut told = RealtimeError(problem, message).into_response();
     *told.status_mut() = status;
     told
@@ -116,7 +119,10 @@ pub struct RealtimeRefusal<'a> {
 
 /// Refusals that any of these endpoints may answer.
 #[derive(utoipa::IntoResponses)]
-#[allow(dead_code, reason = "stands in the OpenAPI document; answers are written above")]
+#[allow(
+    dead_code,
+    reason = "stands in the OpenAPI document; answers are written above"
+)]
 pub enum Refusals {
     /// Malformed JSON or an invalid field.
     #[response(status = 400)]
@@ -151,11 +157,16 @@ impl IntoResponse for RealtimeError {
     fn into_response(self) -> Response<Body> {
         let Self(problem, message) = self;
         let message = message.as_deref().unwrap_or(problem.meaning());
-        let told = RealtimeRefusal { error: problem.code(), message };
+        let told = RealtimeRefusal {
+            error: problem.code(),
+            message,
+        };
         let status = StatusCode::from_u16(problem.http_status()).unwrap_or(StatusCode::BAD_REQUEST);
         let mut response = respond(status, &Json::of(&told));
         if problem == Problem::RateLimited {
-            response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+            response
+                .headers_mut()
+                .insert(RETRY_AFTER, HeaderValue::from_static("1"));
         }
         response
     }

@@ -42,8 +42,12 @@ impl Backend {
         let Some(PresentedKey::Secret(id, given)) = shown_bearer(headers).and_then(shown) else {
             return Ok(None);
         };
-        let Some(known) = app.realtime.keys.find(id).await? else { return Ok(None) };
-        let KeyKind::Secret(secret) = known.key.kind.clone() else { return Ok(None) };
+        let Some(known) = app.realtime.keys.find(id).await? else {
+            return Ok(None);
+        };
+        let KeyKind::Secret(secret) = known.key.kind.clone() else {
+            return Ok(None);
+        };
         Ok(bool::from(secret.as_bytes().ct_eq(given.as_bytes())).then_some(Self { known, secret }))
     }
 
@@ -57,7 +61,11 @@ impl Backend {
     }
 
     pub(super) fn may(&self, action: Action) -> Result<(), RealtimeError> {
-        if self.known.key.actions.allow(action) { Ok(()) } else { Err(Problem::ActionNotPermitted.into()) }
+        if self.known.key.actions.allow(action) {
+            Ok(())
+        } else {
+            Err(Problem::ActionNotPermitted.into())
+        }
     }
 
     pub(super) fn may_on(&self, action: Action, channel: &str) -> Result<(), RealtimeError> {
@@ -66,14 +74,22 @@ impl Backend {
         // Channels that map to agent topics have their own endpoints.
         let is_own = !self.known.app.is_bound || topic_of(channel, false)?.is_none();
         let is_allowed = is_own && self.known.key.channel_patterns.match_name(channel);
-        if is_allowed { Ok(()) } else { Err(Problem::ChannelNotAuthorized.into()) }
+        if is_allowed {
+            Ok(())
+        } else {
+            Err(Problem::ChannelNotAuthorized.into())
+        }
     }
 
     /// Validates a peer id to publish as or issue a token for. In a bound app, agents' ids are reserved.
     pub(super) fn may_name(&self, peer: &str) -> Result<(), RealtimeError> {
         check_peer(peer)?;
         let is_reserved = self.known.app.is_bound && agent_of(peer).is_some();
-        if is_reserved { Err(Problem::PeerReserved.into()) } else { Ok(()) }
+        if is_reserved {
+            Err(Problem::PeerReserved.into())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -88,12 +104,18 @@ impl FromRequestParts<Arc<App>> for RealtimeCaller {
     type Rejection = RealtimeError;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, RealtimeError> {
-        let from = parts.extensions.get::<Origin>().ok_or(Problem::InternalError)?.address;
+        let from = parts
+            .extensions
+            .get::<Origin>()
+            .ok_or(Problem::InternalError)?
+            .address;
         let bearer = shown_bearer(&parts.headers).filter(|bearer| shown(bearer).is_none());
         if let Some(bearer) = bearer
             && let Some(known) = agents::known(app, bearer, from, Scope::Write).await?
         {
-            app.core.cluster_usage.take_request(known.0.principal.credential, known.0.principal.tenant)?;
+            app.core
+                .cluster_usage
+                .take_request(known.0.principal.credential, known.0.principal.tenant)?;
             return Ok(Self::Agent(Box::new(known)));
         }
         Backend::from_request_parts(parts, app).await.map(Self::App)
@@ -104,14 +126,28 @@ impl FromRequestParts<Arc<App>> for Backend {
     type Rejection = RealtimeError;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, RealtimeError> {
-        let from = parts.extensions.get::<Origin>().ok_or(Problem::InternalError)?.address;
+        let from = parts
+            .extensions
+            .get::<Origin>()
+            .ok_or(Problem::InternalError)?
+            .address;
         let refused = || {
-            let told = app.auth.refuse_guess(from, "the credential is not an app's secret key");
-            RealtimeError::from(if told.is_ok() { Problem::Unauthorized } else { Problem::RateLimited })
+            let told = app
+                .auth
+                .refuse_guess(from, "the credential is not an app's secret key");
+            RealtimeError::from(if told.is_ok() {
+                Problem::Unauthorized
+            } else {
+                Problem::RateLimited
+            })
         };
-        let backend = Self::shown(app, &parts.headers).await?.ok_or_else(refused)?;
+        let backend = Self::shown(app, &parts.headers)
+            .await?
+            .ok_or_else(refused)?;
         let known = &backend.known;
-        app.core.cluster_usage.take_request(known.key.credential(), backend.tenant())?;
+        app.core
+            .cluster_usage
+            .take_request(known.key.credential(), backend.tenant())?;
         Ok(backend)
     }
 }
@@ -124,7 +160,9 @@ impl FromRequestParts<Arc<App>> for PathName {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, RealtimeError> {
         let named = Path::<String>::from_request_parts(parts, app).await;
-        named.map(|Path(name)| Self(name)).map_err(|_| Problem::InvalidRequest.into())
+        named
+            .map(|Path(name)| Self(name))
+            .map_err(|_| Problem::InvalidRequest.into())
     }
 }
 
@@ -138,7 +176,9 @@ pub fn with_whole_names(uri: &Uri) -> Option<Uri> {
             ("/v1/channels/", name, &rest[name.len()..])
         }
         None => {
-            let begins = path.starts_with("/api/v1/apps/").then(|| path.find("/namespaces/"))??;
+            let begins = path
+                .starts_with("/api/v1/apps/")
+                .then(|| path.find("/namespaces/"))??;
             let (before, name) = path.split_at(begins + "/namespaces/".len());
             (before, name, "")
         }
@@ -146,7 +186,10 @@ pub fn with_whole_names(uri: &Uri) -> Option<Uri> {
     if !name.contains('/') {
         return None;
     }
-    let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    let query = uri
+        .query()
+        .map(|query| format!("?{query}"))
+        .unwrap_or_default();
     let path = format!("{before}{}{rest}{query}", name.replace('/', "%2F"));
     let mut parts = uri.clone().into_parts();
     parts.path_and_query = Some(PathAndQuery::try_from(path).ok()?);
@@ -177,7 +220,8 @@ mod tests {
 
     #[test]
     fn names_of_channels_are_one_part_of_a_path() {
-        let whole = |path: &str| with_whole_names(&path.parse().unwrap()).map(|uri| uri.to_string());
+        let whole =
+            |path: &str| with_whole_names(&path.parse().unwrap()).map(|uri| uri.to_string());
         assert_eq!(
             whole("/v1/channels/workflows/run-1/subtasks/publish?x=1").as_deref(),
             Some("/v1/channels/workflows%2Frun-1%2Fsubtasks/publish?x=1")

@@ -61,16 +61,42 @@ pub async fn history(
     let meter = app.realtime.meters.configure(&backend.known.app);
     let channel = meter.resolve(&channel)?.0.to_owned();
     backend.may_on(Action::Subscribe, &channel)?;
-    let retention = meter.features(&channel).history.ok_or(Problem::NotEnabled)?;
-    let last = part.last.filter(|_| part.since.is_none()).and_then(|last| usize::try_from(last).ok());
-    let limit = part.limit.or(last).unwrap_or(MESSAGES).clamp(1, MESSAGES_MAX);
-    let from = part.since.map_or_else(|| Start::Last(part.last.unwrap_or(limit as u64)), Start::Since);
-    let (messages, seq) =
-        History::of(&app.core, backend.app(), &channel).list(retention, from, limit).await?;
-    let next = messages.last().map(|(last, _)| *last).filter(|last| *last < seq);
-    let filters =
-        ListFilters::of(&uri, |name| ["from", "fromMetadata", "data", "id", "seq", "ts"].contains(&name));
-    let messages =
-        messages.into_iter().map(|(_, message)| message).filter(|message| filters.matches(message)).collect();
-    RealtimeResponse::new(&Messages { channel, messages, seq, next })
+    let retention = meter
+        .features(&channel)
+        .history
+        .ok_or(Problem::NotEnabled)?;
+    let last = part
+        .last
+        .filter(|_| part.since.is_none())
+        .and_then(|last| usize::try_from(last).ok());
+    let limit = part
+        .limit
+        .or(last)
+        .unwrap_or(MESSAGES)
+        .clamp(1, MESSAGES_MAX);
+    let from = part.since.map_or_else(
+        || Start::Last(part.last.unwrap_or(limit as u64)),
+        Start::Since,
+    );
+    let (messages, seq) = History::of(&app.core, backend.app(), &channel)
+        .list(retention, from, limit)
+        .await?;
+    let next = messages
+        .last()
+        .map(|(last, _)| *last)
+        .filter(|last| *last < seq);
+    let filters = ListFilters::of(&uri, |name| {
+        ["from", "fromMetadata", "data", "id", "seq", "ts"].contains(&name)
+    });
+    let messages = messages
+        .into_iter()
+        .map(|(_, message)| message)
+        .filter(|message| filters.matches(message))
+        .collect();
+    RealtimeResponse::new(&Messages {
+        channel,
+        messages,
+        seq,
+        next,
+    })
 }

@@ -40,7 +40,12 @@ pub async fn create_intervention(app: State, backend: Backend, body: Bytes) -> H
     let from = question.from.clone().unwrap_or_else(|| SERVER.into());
     backend.may_name(&from)?;
     app.realtime.meters.configure(&backend.known.app);
-    RealtimeResponse::created(&app.realtime.interventions.ask(backend.app(), question, &from).await?)
+    RealtimeResponse::created(
+        &app.realtime
+            .interventions
+            .ask(backend.app(), question, &from)
+            .await?,
+    )
 }
 
 /// Which open questions.
@@ -75,15 +80,25 @@ pub async fn list_interventions(
 ) -> Handled {
     backend.may(Action::Send)?;
     which.to.as_deref().map(check_peer).transpose()?;
-    let mut interventions =
-        app.realtime.interventions.list_open(backend.app(), which.to, which.after, OPEN_MAX + 1).await?;
+    let mut interventions = app
+        .realtime
+        .interventions
+        .list_open(backend.app(), which.to, which.after, OPEN_MAX + 1)
+        .await?;
     let has_more = interventions.len() > OPEN_MAX;
     interventions.truncate(OPEN_MAX);
-    let next = interventions.last().map(|last| last.id).filter(|_| has_more);
-    let filters =
-        ListFilters::of(&uri, |name| fields::<Intervention>().is_some_and(|fields| fields.contains(&name)));
+    let next = interventions
+        .last()
+        .map(|last| last.id)
+        .filter(|_| has_more);
+    let filters = ListFilters::of(&uri, |name| {
+        fields::<Intervention>().is_some_and(|fields| fields.contains(&name))
+    });
     interventions.retain(|asked| filters.is_empty() || filters.matches(&Json::of(asked)));
-    RealtimeResponse::new(&OpenQuestions { interventions, next })
+    RealtimeResponse::new(&OpenQuestions {
+        interventions,
+        next,
+    })
 }
 
 /// Whether to wait.
@@ -112,10 +127,19 @@ pub async fn show_intervention(
         let step = Duration::from_millis(step_ms);
         let asked = match step_ms {
             0 => app.realtime.interventions.get(backend.app(), id).await?,
-            _ => app.realtime.interventions.wait_for_answer(backend.app(), id, step).await?,
+            _ => {
+                app.realtime
+                    .interventions
+                    .wait_for_answer(backend.app(), id, step)
+                    .await?
+            }
         };
         // The key may have been revoked during the wait.
-        app.realtime.keys.find(backend.known.key.id).await?.ok_or(Problem::Unauthorized)?;
+        app.realtime
+            .keys
+            .find(backend.known.key.id)
+            .await?
+            .ok_or(Problem::Unauthorized)?;
         left_ms -= step_ms;
         if left_ms == 0 || asked.status != Status::Open || app.core.is_draining() {
             return RealtimeResponse::new(&asked);
@@ -129,5 +153,10 @@ pub async fn show_intervention(
     security(("realtime" = [])), responses((status = 200, body = Intervention), Refusals))]
 pub async fn cancel_intervention(app: State, id: PathName, backend: Backend) -> Handled {
     backend.may(Action::Send)?;
-    RealtimeResponse::new(&app.realtime.interventions.cancel(backend.app(), question(id)?).await?)
+    RealtimeResponse::new(
+        &app.realtime
+            .interventions
+            .cancel(backend.app(), question(id)?)
+            .await?,
+    )
 }

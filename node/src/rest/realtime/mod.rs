@@ -19,7 +19,9 @@ use hyper::body::Incoming;
 use muster_actors::connections::handler::RejectedSocket;
 use muster_actors::realtime::keys::KnownKey;
 use muster_actors::realtime::{Admission, Peer, RATE};
-use muster_protocol::agents::account::{CredentialKind, Principal, Scope, Scopes, without_wrapping};
+use muster_protocol::agents::account::{
+    CredentialKind, Principal, Scope, Scopes, without_wrapping,
+};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -63,19 +65,34 @@ impl From<Denied> for Rejection {
 }
 
 /// Handles a WebSocket handshake. An invalid credential is reported after the upgrade.
-pub async fn connect(app: Arc<App>, mut request: Request<Incoming>, peer: peer::Peer) -> Response<Body> {
+pub async fn connect(
+    app: Arc<App>,
+    mut request: Request<Incoming>,
+    peer: peer::Peer,
+) -> Response<Body> {
     let address = match check_opening(&app, &request, &peer) {
         Ok(address) => address,
         Err(response) => return *response,
     };
-    match admit(&app, request.uri().query().unwrap_or_default(), request.headers(), address).await {
+    match admit(
+        &app,
+        request.uri().query().unwrap_or_default(),
+        request.headers(),
+        address,
+    )
+    .await
+    {
         Ok(admission) => {
             let realtime = app.realtime.clone();
-            open_for(&app, &mut request, peer, async move |sink| Peer::start(realtime, admission, sink).await)
+            open_for(&app, &mut request, peer, async move |sink| {
+                Peer::start(realtime, admission, sink).await
+            })
         }
         Err(Rejection::Closed(code, reason)) => {
             app.auth.tell(address, None, reason);
-            open_for(&app, &mut request, peer, async move |sink| RejectedSocket::new(sink, code, reason))
+            open_for(&app, &mut request, peer, async move |sink| {
+                RejectedSocket::new(sink, code, reason)
+            })
         }
         Err(Rejection::Refused(refusal)) => refused(&refusal),
     }
@@ -84,11 +101,25 @@ pub async fn connect(app: Arc<App>, mut request: Request<Incoming>, peer: peer::
 /// The client's credential, from the query or else the bearer header.
 fn credential(query: &str, headers: &HeaderMap) -> Option<String> {
     let params = Params::parse(query).ok()?;
-    let given = |name: &&str| params.text(name).map(without_wrapping).filter(|text| !text.is_empty());
-    ["token", "key"].iter().find_map(given).or_else(|| shown_bearer(headers)).map(str::to_owned)
+    let given = |name: &&str| {
+        params
+            .text(name)
+            .map(without_wrapping)
+            .filter(|text| !text.is_empty())
+    };
+    ["token", "key"]
+        .iter()
+        .find_map(given)
+        .or_else(|| shown_bearer(headers))
+        .map(str::to_owned)
 }
 
-async fn admit(app: &App, query: &str, headers: &HeaderMap, from: IpAddr) -> Result<Admission, Rejection> {
+async fn admit(
+    app: &App,
+    query: &str,
+    headers: &HeaderMap,
+    from: IpAddr,
+) -> Result<Admission, Rejection> {
     let credential = credential(query, headers).ok_or(Denied::Invalid)?;
     let id = match shown(&credential) {
         Some(PresentedKey::Publishable(id)) => id,
@@ -100,7 +131,9 @@ async fn admit(app: &App, query: &str, headers: &HeaderMap, from: IpAddr) -> Res
         },
     };
     let found = app.realtime.keys.find(id).await;
-    let known = found.map_err(|error| Rejection::Refused(error.into()))?.ok_or(Denied::Invalid)?;
+    let known = found
+        .map_err(|error| Rejection::Refused(error.into()))?
+        .ok_or(Denied::Invalid)?;
     if !known.key.allows_origin(header(headers, &ORIGIN)) {
         return Err(Denied::Invalid.into());
     }
@@ -109,7 +142,11 @@ async fn admit(app: &App, query: &str, headers: &HeaderMap, from: IpAddr) -> Res
             if token::key_of(&credential).is_some() {
                 return Err(Denied::Invalid.into());
             }
-            (Grant::of_publishable_key(known.key.clone(), app.core.environment.random()), None, None)
+            (
+                Grant::of_publishable_key(known.key.clone(), app.core.environment.random()),
+                None,
+                None,
+            )
         }
         KeyKind::Secret(secret) => {
             let claims = token::verify(&credential, secret).ok_or(Denied::Invalid)?;
@@ -122,7 +159,15 @@ async fn admit(app: &App, query: &str, headers: &HeaderMap, from: IpAddr) -> Res
             (grant, metadata, principal)
         }
     };
-    reserve(app, &known.app, from, grant, known.as_of, metadata, principal)
+    reserve(
+        app,
+        &known.app,
+        from,
+        grant,
+        known.as_of,
+        metadata,
+        principal,
+    )
 }
 
 /// In an app bound to agents, a token can read what the app's owner can, provided that the token names it.
@@ -130,18 +175,30 @@ fn as_owner(known: &KnownKey, grant: &Grant) -> Principal {
     Principal {
         kind: CredentialKind::UserToken,
         scopes: Scopes::of(&[Scope::Connect, Scope::Read]),
-        expires_at: grant.expires_at().map(|end| Timestamp::from_unix_ms(end.saturating_mul(1_000))),
+        expires_at: grant
+            .expires_at()
+            .map(|end| Timestamp::from_unix_ms(end.saturating_mul(1_000))),
         ..known.principal()
     }
 }
 
 /// Admits an agent, by its own credential, as a peer of the app it is bound to.
 async fn admit_agent(app: &App, credential: &str, from: IpAddr) -> Result<Admission, Rejection> {
-    let known = agents::known(app, credential, from, Scope::Connect).await.map_err(Rejection::Refused)?;
+    let known = agents::known(app, credential, from, Scope::Connect)
+        .await
+        .map_err(Rejection::Refused)?;
     let (caller, bound) = known.ok_or(Denied::Invalid)?;
     let grant = agents::grant(&caller, &bound).ok_or(Denied::Invalid)?;
     let as_of = caller.principal.as_of;
-    reserve(app, &bound, from, grant, as_of, None, Some(caller.principal))
+    reserve(
+        app,
+        &bound,
+        from,
+        grant,
+        as_of,
+        None,
+        Some(caller.principal),
+    )
 }
 
 /// Reserves a connection slot for an admitted peer.
@@ -154,11 +211,23 @@ fn reserve(
     metadata: Option<Json>,
     principal: Option<Principal>,
 ) -> Result<Admission, Rejection> {
-    let place = app.realtime.meters.place(of, app.config.limits.connections_max);
+    let place = app
+        .realtime
+        .meters
+        .place(of, app.config.limits.connections_max);
     let place = place.ok_or(Rejection::Closed(
         CloseCode::TooManyConnections,
         "the app has reached its connection limit",
     ))?;
     let rate = of.limits.rate(RATE, app.config.limits.messages_per_socket);
-    Ok(Admission { grant, as_of, owner: of.owner, address, rate, place, metadata, principal })
+    Ok(Admission {
+        grant,
+        as_of,
+        owner: of.owner,
+        address,
+        rate,
+        place,
+        metadata,
+        principal,
+    })
 }

@@ -60,7 +60,12 @@ pub struct Published {
 #[utoipa::path(post, path = "/v1/channels/{channel}/publish", request_body = PublishRequest,
     params(("channel" = String, Path, description = "The channel's name; slashes need no escaping.")),
     security(("realtime" = [])), responses((status = 200, body = Published), Refusals))]
-pub async fn publish(app: State, PathName(channel): PathName, asker: RealtimeCaller, body: Bytes) -> Handled {
+pub async fn publish(
+    app: State,
+    PathName(channel): PathName,
+    asker: RealtimeCaller,
+    body: Bytes,
+) -> Handled {
     let request: PublishRequest = read(&app, &body)?;
     let data = request.data.ok_or(Problem::MissingData)?;
     let (of, grant, metadata) = match &asker {
@@ -76,18 +81,46 @@ pub async fn publish(app: State, PathName(channel): PathName, asker: RealtimeCal
             if request.from.is_some_and(|from| from != own) {
                 return Err(Problem::PeerReserved.into());
             }
-            (bound, Grant::of_agent(bound, &caller.principal, own, None), agents::metadata(caller))
+            (
+                bound,
+                Grant::of_agent(bound, &caller.principal, own, None),
+                agents::metadata(caller),
+            )
         }
     };
     check_metadata(metadata.as_ref(), PEER_METADATA_BYTES_MAX)
         .map_err(|_| Problem::Invalid("`peerMetadata` must be an object of at most 4 KiB"))?;
-    let message = PeerMessage { by: 0, from: &grant.peer, metadata: metadata.as_ref(), data: &data };
-    let publish = Publish { grant: &grant, name: &channel, message, key: request.idempotency_key.as_deref() };
+    let message = PeerMessage {
+        by: 0,
+        from: &grant.peer,
+        metadata: metadata.as_ref(),
+        data: &data,
+    };
+    let publish = Publish {
+        grant: &grant,
+        name: &channel,
+        message,
+        key: request.idempotency_key.as_deref(),
+    };
     let meter = app.realtime.meters.configure(of);
-    let (stored, delivered) = app.realtime.publisher.publish_and_wait(&meter, publish).await?;
+    let (stored, delivered) = app
+        .realtime
+        .publisher
+        .publish_and_wait(&meter, publish)
+        .await?;
     let kept = stored.map(|stored| stored.kept());
-    let (id, seq, ts) = (kept.map(|kept| kept.id), kept.map(|kept| kept.seq), kept.map(|kept| kept.ts));
-    RealtimeResponse::new(&Published { channel, delivered, id, seq, ts })
+    let (id, seq, ts) = (
+        kept.map(|kept| kept.id),
+        kept.map(|kept| kept.seq),
+        kept.map(|kept| kept.ts),
+    );
+    RealtimeResponse::new(&Published {
+        channel,
+        delivered,
+        id,
+        seq,
+        ts,
+    })
 }
 
 /// Maximum peers per response.
@@ -128,14 +161,23 @@ pub async fn peers(
     let channel = meter.resolve(&channel)?.0.to_owned();
     backend.may_on(Action::Presence, &channel)?;
     let all = app.realtime.peers_in(backend.app(), &channel).await;
-    let after = part.after.map_or(Bound::Unbounded, |after| Bound::Excluded(SmolStr::from(after)));
+    let after = part.after.map_or(Bound::Unbounded, |after| {
+        Bound::Excluded(SmolStr::from(after))
+    });
     let mut rest = all.range((after, Bound::Unbounded));
     let part: Vec<_> = rest.by_ref().take(PEERS_MAX).collect();
-    let last = part.last().filter(|_| rest.next().is_some()).map(|(peer, _)| peer.to_string());
+    let last = part
+        .last()
+        .filter(|_| rest.next().is_some())
+        .map(|(peer, _)| peer.to_string());
     let filters = ListFilters::of(&uri, |name| ["peerId", "metadata"].contains(&name));
     let entries = part.into_iter().map(|(_, entry)| entry.clone());
     let peers = entries.filter(|entry| filters.matches(entry)).collect();
-    RealtimeResponse::new(&Peers { channel, peers, next: last })
+    RealtimeResponse::new(&Peers {
+        channel,
+        peers,
+        next: last,
+    })
 }
 
 /// A peer that was disconnected.
@@ -153,7 +195,11 @@ pub struct PeerRemoved {
     security(("realtime" = [])), responses((status = 200, body = PeerRemoved), Refusals))]
 pub async fn remove_peer(app: State, PathName(peer_id): PathName, backend: Backend) -> Handled {
     check_peer(&peer_id)?;
-    let closed = app.realtime.directory.disconnect(backend.app(), &peer_id).await;
+    let closed = app
+        .realtime
+        .directory
+        .disconnect(backend.app(), &peer_id)
+        .await;
     RealtimeResponse::new(&PeerRemoved { peer_id, closed })
 }
 

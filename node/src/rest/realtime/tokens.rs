@@ -78,18 +78,24 @@ pub async fn create_token(app: State, asker: RealtimeCaller, body: Bytes) -> Han
         RealtimeCaller::App(backend) => {
             let claims = claims_of(&app, request, lifetime_s)?;
             // An end user whose name is too long for a peer has no channels, and never connects.
-            if let Some(peer) = claims.sub.as_deref().filter(|peer| check_peer(peer).is_ok()) {
+            if let Some(peer) = claims
+                .sub
+                .as_deref()
+                .filter(|peer| check_peer(peer).is_ok())
+            {
                 backend.may_name(peer)?;
                 // Reject an unusable token now rather than when its peer connects.
-                let checked = claims.clone().grant(backend.known.key.clone(), app.core.environment.now());
+                let checked = claims
+                    .clone()
+                    .grant(backend.known.key.clone(), app.core.environment.now());
                 checked.map_err(|denied| match denied {
                     Denied::Outside => wrong(
                         "your key allows none of the requested `channels`. Check the key's \
                          `channel_patterns` field",
                     ),
-                    Denied::Invalid | Denied::Expired => {
-                        wrong("the field `channels` must have at most 100 items, each a valid pattern")
-                    }
+                    Denied::Invalid | Denied::Expired => wrong(
+                        "the field `channels` must have at most 100 items, each a valid pattern",
+                    ),
                 })?;
             }
             signed(&claims, backend.known.key.name(), &backend.secret)
@@ -106,8 +112,13 @@ fn wrong(message: &str) -> RealtimeError {
 }
 
 fn signed(claims: &Claims, kid: String, secret: &str) -> Handled {
-    let token = token::sign(claims, kid, secret).map_err(|_| Problem::InternalError)?.into();
-    RealtimeResponse::new(&TokenAnswer { token, expires_at: claims.exp.unwrap_or_default() as i64 })
+    let token = token::sign(claims, kid, secret)
+        .map_err(|_| Problem::InternalError)?
+        .into();
+    RealtimeResponse::new(&TokenAnswer {
+        token,
+        expires_at: claims.exp.unwrap_or_default() as i64,
+    })
 }
 
 fn for_end_user(
@@ -117,23 +128,43 @@ fn for_end_user(
     request: TokenRequest,
     lifetime_s: i64,
 ) -> Handled {
-    let is_theirs =
-        bound.end_users.as_ref().is_some_and(|settings| caller.principal.agent == Some(settings.agent_id));
+    let is_theirs = bound
+        .end_users
+        .as_ref()
+        .is_some_and(|settings| caller.principal.agent == Some(settings.agent_id));
     let Some(KeyKind::Secret(secret)) = bound.signing_key.as_ref().filter(|_| is_theirs) else {
         let message = "this agent cannot create end user tokens. The app's `end_users.agent_id` setting \
             specifies which agent can create them. Use that agent's key";
-        return Err(RealtimeError(Problem::ActionNotPermitted, Some(message.into())));
+        return Err(RealtimeError(
+            Problem::ActionNotPermitted,
+            Some(message.into()),
+        ));
     };
-    if request.channels.as_ref().is_some_and(|channels| !channels.is_empty()) {
+    if request
+        .channels
+        .as_ref()
+        .is_some_and(|channels| !channels.is_empty())
+    {
         return Err(wrong(
             "to create a token with `channels`, authenticate with one of the app's secret keys",
         ));
     }
-    signed(&claims_of(app, request, lifetime_s)?, agent_kid(bound.id, caller.maker), secret)
+    signed(
+        &claims_of(app, request, lifetime_s)?,
+        agent_kid(bound.id, caller.maker),
+        secret,
+    )
 }
 
-async fn for_agent(app: &State, caller: &Caller, request: TokenRequest, lifetime_s: i64) -> Handled {
-    if [&request.metadata, &request.peer_metadata].iter().any(|said| said.is_some())
+async fn for_agent(
+    app: &State,
+    caller: &Caller,
+    request: TokenRequest,
+    lifetime_s: i64,
+) -> Handled {
+    if [&request.metadata, &request.peer_metadata]
+        .iter()
+        .any(|said| said.is_some())
         || request.channels.is_some()
         || request.permissions.is_some()
     {
@@ -143,12 +174,18 @@ async fn for_agent(app: &State, caller: &Caller, request: TokenRequest, lifetime
         ));
     }
     let own = caller.agent.as_ref().map(|agent| peer_of(agent.id));
-    if request.peer_id.is_some_and(|peer| own.as_deref() != Some(peer.as_str())) {
+    if request
+        .peer_id
+        .is_some_and(|peer| own.as_deref() != Some(peer.as_str()))
+    {
         return Err(Problem::PeerReserved.into());
     }
     let (token, end) = open_session(app, caller, lifetime_s * 1_000).await?;
     let expires_at = end.unix_ms().div_euclid(1_000);
-    RealtimeResponse::new(&TokenAnswer { token: Revealed::from(&token), expires_at })
+    RealtimeResponse::new(&TokenAnswer {
+        token: Revealed::from(&token),
+        expires_at,
+    })
 }
 
 fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Claims, RealtimeError> {
@@ -158,20 +195,44 @@ fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Clai
         )
     })?;
     if request.targets.is_some() {
-        check_name(&peer, &app.config.limits)
-            .map_err(|refusal| RealtimeError(Problem::InvalidPeerId, refusal.named("peerId").message))?;
+        check_name(&peer, &app.config.limits).map_err(|refusal| {
+            RealtimeError(Problem::InvalidPeerId, refusal.named("peerId").message)
+        })?;
     }
-    if request.targets.is_none() || request.channels.as_ref().is_some_and(|channels| !channels.is_empty()) {
+    if request.targets.is_none()
+        || request
+            .channels
+            .as_ref()
+            .is_some_and(|channels| !channels.is_empty())
+    {
         check_peer(&peer)?;
     }
-    request.targets.iter().try_for_each(|targets| check_targets(targets, &app.config.limits))?;
-    request.tags.iter().try_for_each(|tags| tags.check("tags"))?;
-    if request.permissions.as_ref().is_some_and(|permissions| permissions.len() > PERMISSIONS_MAX) {
+    request
+        .targets
+        .iter()
+        .try_for_each(|targets| check_targets(targets, &app.config.limits))?;
+    request
+        .tags
+        .iter()
+        .try_for_each(|tags| tags.check("tags"))?;
+    if request
+        .permissions
+        .as_ref()
+        .is_some_and(|permissions| permissions.len() > PERMISSIONS_MAX)
+    {
         return Err(wrong("the field `permissions` must have at most 16 items"));
     }
     for (metadata, bytes_max, message) in [
-        (&request.metadata, METADATA_BYTES_MAX, "the field `metadata` must be an object of at most 8 KiB"),
-        (&request.peer_metadata, PEER_METADATA_BYTES_MAX, "peerMetadata must be an object of at most 4 KiB"),
+        (
+            &request.metadata,
+            METADATA_BYTES_MAX,
+            "the field `metadata` must be an object of at most 8 KiB",
+        ),
+        (
+            &request.peer_metadata,
+            PEER_METADATA_BYTES_MAX,
+            "peerMetadata must be an object of at most 4 KiB",
+        ),
     ] {
         check_metadata(metadata.as_ref(), bytes_max).map_err(|_| wrong(message))?;
     }
@@ -183,7 +244,9 @@ fn claims_of(app: &State, request: TokenRequest, lifetime_s: i64) -> Result<Clai
         exp: Some(expires_at as f64),
         nbf: None,
         // Spelt out for older nodes, which know no `targets` and would grant all channels of the key.
-        channels: request.channels.or(request.targets.as_ref().map(|_| Vec::new())),
+        channels: request
+            .channels
+            .or(request.targets.as_ref().map(|_| Vec::new())),
         permissions: request.permissions,
         metadata: request.metadata,
         peer_metadata: request.peer_metadata,

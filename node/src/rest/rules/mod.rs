@@ -15,7 +15,11 @@ use crate::http::answer::{Answer, Handled, Refused};
 
 /// Whose rules a caller means. The operator need not name the only user.
 pub async fn owner_for(app: &App, caller: &Caller) -> Result<UserId, Refused> {
-    if let Some(owner) = caller.principal.user.or_else(|| caller.agent.as_ref()?.owner) {
+    if let Some(owner) = caller
+        .principal
+        .user
+        .or_else(|| caller.agent.as_ref()?.owner)
+    {
         return Ok(owner);
     }
     if caller.agent.is_some() {
@@ -25,7 +29,16 @@ pub async fn owner_for(app: &App, caller: &Caller) -> Result<UserId, Refused> {
         )
         .into());
     }
-    match &app.core.accounts.users(PageRequest { limit: 2, after: None }).await?.items[..] {
+    match &app
+        .core
+        .accounts
+        .users(PageRequest {
+            limit: 2,
+            after: None,
+        })
+        .await?
+        .items[..]
+    {
         [only] if caller.is_operator() => Ok(only.id),
         _ => {
             let message = "specify which user owns the rules. Set the X-User-ID header, or pass `--owner` \
@@ -58,7 +71,16 @@ pub async fn show_rule(
     Id(name): Id<String>,
     Params(params): Params<UseParams>,
 ) -> Handled {
-    Answer::ok(&app.core.rules.get(owner_for(&app, &caller).await?, &name, params.value.as_deref()).await?)
+    Answer::ok(
+        &app.core
+            .rules
+            .get(
+                owner_for(&app, &caller).await?,
+                &name,
+                params.value.as_deref(),
+            )
+            .await?,
+    )
 }
 
 /// Creates or replaces a rule for the caller's owner.
@@ -66,8 +88,18 @@ pub async fn show_rule(
 /// The rule applies immediately to waiting tasks. Running tasks are not interrupted.
 #[utoipa::path(put, path = "/api/v1/rules/{name}", request_body = Rule, params(("name" = String, Path, description = "The rule.")),
     responses((status = 200, body = Envelope<RuleView>), Refusals))]
-pub async fn set_rule(app: State, caller: Caller, Id(name): Id<String>, Body(rule): Body<Rule>) -> Handled {
-    Answer::ok(&app.core.rules.set(owner_for(&app, &caller).await?, name, rule).await?)
+pub async fn set_rule(
+    app: State,
+    caller: Caller,
+    Id(name): Id<String>,
+    Body(rule): Body<Rule>,
+) -> Handled {
+    Answer::ok(
+        &app.core
+            .rules
+            .set(owner_for(&app, &caller).await?, name, rule)
+            .await?,
+    )
 }
 
 /// Deletes a rule.
@@ -76,6 +108,9 @@ pub async fn set_rule(app: State, caller: Caller, Id(name): Id<String>, Body(rul
 #[utoipa::path(delete, path = "/api/v1/rules/{name}", params(("name" = String, Path, description = "The rule.")),
     responses((status = 200, body = Envelope<Removed>), Refusals))]
 pub async fn remove_rule(app: State, caller: Caller, Id(name): Id<String>) -> Handled {
-    app.core.rules.delete(owner_for(&app, &caller).await?, name).await?;
+    app.core
+        .rules
+        .delete(owner_for(&app, &caller).await?, name)
+        .await?;
     Answer::ok(&Removed { removed: true })
 }

@@ -28,7 +28,13 @@ pub async fn list_task_schedules(
     Params(page): Params<PageParams>,
 ) -> Handled {
     let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
-    Answer::page(&app.core.schedules.list(delegation.owner, page.request(&app)?).await?, Schedule::view)
+    Answer::page(
+        &app.core
+            .schedules
+            .list(delegation.owner, page.request(&app)?)
+            .await?,
+        Schedule::view,
+    )
 }
 
 /// Creates or replaces a schedule for a task's end user.
@@ -44,8 +50,17 @@ pub async fn set_task_schedule(
     Body(mut request): Body<ScheduleRequest>,
 ) -> Handled {
     let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
-    request.conversation.get_or_insert_with(|| delegation.conversation.clone());
-    Answer::ok(&Box::pin(app.core.schedules.declare(delegation.declarer(), name, request)).await?)
+    request
+        .conversation
+        .get_or_insert_with(|| delegation.conversation.clone());
+    Answer::ok(
+        &Box::pin(
+            app.core
+                .schedules
+                .declare(delegation.declarer(), name, request),
+        )
+        .await?,
+    )
 }
 
 /// Deletes a schedule of a task's end user.
@@ -60,7 +75,10 @@ pub async fn remove_task_schedule(
     Pair(id, name): Pair<TaskId, String>,
 ) -> Handled {
     let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
-    app.core.schedules.delete(schedule_id(&delegation.owner, &name)?).await?;
+    app.core
+        .schedules
+        .delete(schedule_id(&delegation.owner, &name)?)
+        .await?;
     Answer::ok(&Removed { removed: true })
 }
 
@@ -87,12 +105,27 @@ pub async fn post_turn(
     Body(request): Body<TurnRequest>,
 ) -> Handled {
     let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
-    let name =
-        params.conversation.as_ref().or(delegation.conversation.as_ref()).ok_or_else(no_conversation)?;
-    let (request, chain) = (delegation.turn(request)?, Box::pin(app.core.schedules.post_chain(id)).await?);
+    let name = params
+        .conversation
+        .as_ref()
+        .or(delegation.conversation.as_ref())
+        .ok_or_else(no_conversation)?;
+    let (request, chain) = (
+        delegation.turn(request)?,
+        Box::pin(app.core.schedules.post_chain(id)).await?,
+    );
     let (turn, is_new) =
-        Box::pin(app.core.conversations.post(&delegation.client, name, request, id, chain)).await?;
-    if is_new { Answer::created(&turn) } else { Answer::ok(&turn) }
+        Box::pin(
+            app.core
+                .conversations
+                .post(&delegation.client, name, request, id, chain),
+        )
+        .await?;
+    if is_new {
+        Answer::created(&turn)
+    } else {
+        Answer::ok(&turn)
+    }
 }
 
 /// A conversation's new title.
@@ -109,12 +142,31 @@ pub struct NewTitle {
 #[utoipa::path(patch, path = "/api/v1/tasks/{id}/conversation", request_body = NewTitle,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<ConversationView>), Refusals))]
-pub async fn set_title(app: State, caller: Caller, Id(id): Id<TaskId>, Body(new): Body<NewTitle>) -> Handled {
+pub async fn set_title(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Body(new): Body<NewTitle>,
+) -> Handled {
     let delegation = Box::pin(app.core.schedules.delegation(caller.acting()?, id)).await?;
-    let conversation =
-        delegation.owner.conversation(delegation.conversation.as_ref().ok_or_else(no_conversation)?)?;
-    let patch = ConversationPatch { title: Some(new.title), metadata: None, head_task_id: None };
-    Answer::ok(&app.core.conversations.patch(conversation, patch).await?.view())
+    let conversation = delegation.owner.conversation(
+        delegation
+            .conversation
+            .as_ref()
+            .ok_or_else(no_conversation)?,
+    )?;
+    let patch = ConversationPatch {
+        title: Some(new.title),
+        metadata: None,
+        head_task_id: None,
+    };
+    Answer::ok(
+        &app.core
+            .conversations
+            .patch(conversation, patch)
+            .await?
+            .view(),
+    )
 }
 
 fn no_conversation() -> Refusal {

@@ -53,8 +53,16 @@ pub struct ListParams {
 /// Lists the caller's schedules, in no particular order.
 #[utoipa::path(get, path = "/api/v1/schedules", params(ListParams),
     responses((status = 200, body = Envelope<Vec<ScheduleView>>), Refusals))]
-pub async fn list_schedules(app: State, caller: Caller, Params(params): Params<ListParams>) -> Handled {
-    let page = PageParams { limit: params.limit, cursor: params.cursor }.request(&app)?;
+pub async fn list_schedules(
+    app: State,
+    caller: Caller,
+    Params(params): Params<ListParams>,
+) -> Handled {
+    let page = PageParams {
+        limit: params.limit,
+        cursor: params.cursor,
+    }
+    .request(&app)?;
     let owner = owner_of(&app, &caller, params.external_client)?;
     Answer::page(&app.core.schedules.list(owner, page).await?, Schedule::view)
 }
@@ -68,7 +76,13 @@ pub async fn show_schedule(
     Id(name): Id<String>,
     Params(of): Params<OwnerParams>,
 ) -> Handled {
-    Answer::ok(&app.core.schedules.get(id_of(&app, &caller, &name, of)?).await?.view())
+    Answer::ok(
+        &app.core
+            .schedules
+            .get(id_of(&app, &caller, &name, of)?)
+            .await?
+            .view(),
+    )
 }
 
 /// Creates or replaces a schedule.
@@ -84,8 +98,11 @@ pub async fn set_schedule(
     Params(of): Params<OwnerParams>,
     Body(request): Body<ScheduleRequest>,
 ) -> Handled {
-    let declarer =
-        Declarer { client: caller.acting()?, owner: owner_of(&app, &caller, of.external_client)?, by: None };
+    let declarer = Declarer {
+        client: caller.acting()?,
+        owner: owner_of(&app, &caller, of.external_client)?,
+        by: None,
+    };
     Answer::ok(&Box::pin(app.core.schedules.declare(declarer, name, request)).await?)
 }
 
@@ -100,7 +117,13 @@ pub async fn pause_schedule(
     Params(of): Params<OwnerParams>,
     Body(patch): Body<SchedulePatch>,
 ) -> Handled {
-    Answer::ok(&app.core.schedules.set_paused(id_of(&app, &caller, &name, of)?, patch.paused).await?.view())
+    Answer::ok(
+        &app.core
+            .schedules
+            .set_paused(id_of(&app, &caller, &name, of)?, patch.paused)
+            .await?
+            .view(),
+    )
 }
 
 /// Deletes a schedule.
@@ -114,7 +137,10 @@ pub async fn remove_schedule(
     Id(name): Id<String>,
     Params(of): Params<OwnerParams>,
 ) -> Handled {
-    app.core.schedules.delete(id_of(&app, &caller, &name, of)?).await?;
+    app.core
+        .schedules
+        .delete(id_of(&app, &caller, &name, of)?)
+        .await?;
     Answer::ok(&Removed { removed: true })
 }
 

@@ -9,19 +9,36 @@ use crate::http::answer::{Answer, Handled, Refused, write_cursor};
 use crate::rest::extract::{Body, PageParams, State};
 use crate::rest::views::{Envelope, Refusals};
 
-pub async fn act_for(app: &App, caller: &Caller, request: BulkRequest) -> Result<BulkResult, Refused> {
-    let after = PageParams { limit: None, cursor: request.cursor.clone() }.request(app)?.after;
+pub async fn act_for(
+    app: &App,
+    caller: &Caller,
+    request: BulkRequest,
+) -> Result<BulkResult, Refused> {
+    let after = PageParams {
+        limit: None,
+        cursor: request.cursor.clone(),
+    }
+    .request(app)?
+    .after;
     let action = match request.action {
         ActionName::Retry => "retry tasks",
         ActionName::Cancel => "cancel tasks",
         ActionName::Answer => "answer tasks",
     };
-    let (result, next) = Box::pin(app.core.tasks.bulk.apply(&caller.principal, request, after)).await?;
+    let (result, next) =
+        Box::pin(app.core.tasks.bulk.apply(&caller.principal, request, after)).await?;
     if result.done > 0 {
         let details = Some(serde_json::json!({ "tasks": result.done }).to_string());
-        Actor::of(&caller.principal).log(&Change { action, details, ..Change::default() });
+        Actor::of(&caller.principal).log(&Change {
+            action,
+            details,
+            ..Change::default()
+        });
     }
-    Ok(BulkResult { cursor: next.map(write_cursor), ..result })
+    Ok(BulkResult {
+        cursor: next.map(write_cursor),
+        ..result
+    })
 }
 
 /// Retries, cancels or answers the next 100 matching tasks, newest first.

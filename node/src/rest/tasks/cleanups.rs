@@ -1,7 +1,9 @@
 //! A task's cleanups over REST.
 
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::tasks::cleanups::{CleanupView, DeferRequest, WithdrawCleanupRequest, shown_id};
+use muster_protocol::tasks::cleanups::{
+    CleanupView, DeferRequest, WithdrawCleanupRequest, shown_id,
+};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -30,8 +32,15 @@ pub async fn defer_cleanup(
     Id(id): Id<TaskId>,
     Body(request): Body<DeferRequest>,
 ) -> Handled {
-    let cleanup = app.core.tasks.cleanups.defer(caller.acting()?, id, request).await?;
-    Answer::ok(&DeferredCleanup { id: shown_id(cleanup) })
+    let cleanup = app
+        .core
+        .tasks
+        .cleanups
+        .defer(caller.acting()?, id, request)
+        .await?;
+    Answer::ok(&DeferredCleanup {
+        id: shown_id(cleanup),
+    })
 }
 
 /// A cleanup was withdrawn.
@@ -50,7 +59,11 @@ pub async fn withdraw_cleanup(
     Id(id): Id<TaskId>,
     Body(request): Body<WithdrawCleanupRequest>,
 ) -> Handled {
-    app.core.tasks.cleanups.withdraw(caller.acting()?, id, request).await?;
+    app.core
+        .tasks
+        .cleanups
+        .withdraw(caller.acting()?, id, request)
+        .await?;
     Answer::ok(&WithdrawnCleanup {})
 }
 
@@ -66,5 +79,7 @@ pub struct CleanupList {
     responses((status = 200, body = Envelope<CleanupList>), Refusals))]
 pub async fn list_cleanups(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
     let task = visible(&app, &caller, id).await?;
-    Answer::ok(&CleanupList { cleanups: app.core.tasks.cleanups.list(&task).await? })
+    Answer::ok(&CleanupList {
+        cleanups: app.core.tasks.cleanups.list(&task).await?,
+    })
 }

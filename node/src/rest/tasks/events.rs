@@ -38,9 +38,19 @@ pub async fn send_event(
     headers: HeaderMap,
     Body(request): Body<EventRequest>,
 ) -> Handled {
-    let task = app.core.tasks.access.as_client(Requester::Account(&caller.principal), id).await?;
+    let task = app
+        .core
+        .tasks
+        .access
+        .as_client(Requester::Account(&caller.principal), id)
+        .await?;
     let key = request.key.or(key_text(&app, &headers)?);
-    let event = NewEvent::sent(request.name, request.body, key.as_deref(), &app.config.limits)?;
+    let event = NewEvent::sent(
+        request.name,
+        request.body,
+        key.as_deref(),
+        &app.config.limits,
+    )?;
     Answer::ok(&Box::pin(app.core.tasks.events.send(&task, event)).await?)
 }
 
@@ -73,7 +83,15 @@ pub async fn list_events(
         after: params.after.unwrap_or(0),
         only_untaken: params.untaken == Some(true),
     };
-    Answer::ok(&Box::pin(app.core.tasks.events.list(&task, filter, Inspector::of(&caller.principal))).await?)
+    Answer::ok(
+        &Box::pin(
+            app.core
+                .tasks
+                .events
+                .list(&task, filter, Inspector::of(&caller.principal)),
+        )
+        .await?,
+    )
 }
 
 /// Sends an event to up to 1,000 tasks that have the specified tags.
@@ -90,13 +108,40 @@ pub async fn notify(
     Body(request): Body<NotifyRequest>,
 ) -> Handled {
     request.check_tags()?;
-    let after = PageParams { limit: None, cursor: request.cursor }.request(&app)?.after.unwrap_or_default();
+    let after = PageParams {
+        limit: None,
+        cursor: request.cursor,
+    }
+    .request(&app)?
+    .after
+    .unwrap_or_default();
     let key = request.key.or(key_text(&app, &headers)?);
-    let event = NewEvent::sent(request.name, request.body, key.as_deref(), &app.config.limits)?;
-    let owner = caller.agent.as_ref().map_or(caller.principal.user, |agent| agent.owner);
-    let recipients = Recipients { client: caller.principal.agent, owner, tags: request.tags };
-    let (result, next) = Box::pin(app.core.tasks.events.notify_tagged(recipients, event, after)).await?;
-    Answer::ok(&NotifyResult { cursor: next.map(write_cursor), ..result })
+    let event = NewEvent::sent(
+        request.name,
+        request.body,
+        key.as_deref(),
+        &app.config.limits,
+    )?;
+    let owner = caller
+        .agent
+        .as_ref()
+        .map_or(caller.principal.user, |agent| agent.owner);
+    let recipients = Recipients {
+        client: caller.principal.agent,
+        owner,
+        tags: request.tags,
+    };
+    let (result, next) = Box::pin(
+        app.core
+            .tasks
+            .events
+            .notify_tagged(recipients, event, after),
+    )
+    .await?;
+    Answer::ok(&NotifyResult {
+        cursor: next.map(write_cursor),
+        ..result
+    })
 }
 
 /// A callback URL.
@@ -120,8 +165,12 @@ pub async fn callback_url(
     PublicAddress(base): PublicAddress,
     Body(request): Body<CallbackUrlRequest>,
 ) -> Handled {
-    let secret =
-        Box::pin(app.core.tasks.events.callback_secret(caller.acting()?.id, id, request.name)).await?;
+    let secret = Box::pin(app.core.tasks.events.callback_secret(
+        caller.acting()?.id,
+        id,
+        request.name,
+    ))
+    .await?;
     let url = format!("{base}/api/v1/callbacks/{secret}");
     Answer::ok(&CallbackUrl { url: url.into() })
 }
@@ -161,8 +210,18 @@ pub async fn call_back(
         }
     }
     let parameters = uri.query().unwrap_or_default().split('&');
-    let query = parameters.filter(|parameter| !reveals(&app, parameter)).collect::<Vec<_>>().join("&");
-    let callback = Callback { body: body.to_vec(), headers: kept, query, key: key_text(&app, &headers)? };
+    let query = parameters
+        .filter(|parameter| !reveals(&app, parameter))
+        .collect::<Vec<_>>()
+        .join("&");
+    let callback = Callback {
+        body: body.to_vec(),
+        headers: kept,
+        query,
+        key: key_text(&app, &headers)?,
+    };
     let receipt = Box::pin(app.core.tasks.events.call_back(secret, callback)).await?;
-    Answer::ok(&CallbackReceipt { existed: receipt.existed })
+    Answer::ok(&CallbackReceipt {
+        existed: receipt.existed,
+    })
 }

@@ -29,10 +29,18 @@ pub struct Hired<'a> {
 
 /// The hiring's client: the acting agent, the one named in the request, or the user's only agent.
 async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<Agent, Refused> {
-    let refuse =
-        |message: &str| Refused(Refusal::field(ErrorCode::InvalidPayload, "client_agent_id", message));
+    let refuse = |message: &str| {
+        Refused(Refusal::field(
+            ErrorCode::InvalidPayload,
+            "client_agent_id",
+            message,
+        ))
+    };
     if let Some(agent) = &caller.agent {
-        if request.client_agent_id.is_some_and(|wanted| wanted != agent.id) {
+        if request
+            .client_agent_id
+            .is_some_and(|wanted| wanted != agent.id)
+        {
             return Err(ErrorCode::Forbidden.into());
         }
         return Ok(agent.as_ref().clone());
@@ -46,7 +54,10 @@ async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<
             Err(error) => Err(error.into()),
         };
     }
-    let page = muster_actors::ports::store::PageRequest { limit: 2, after: None };
+    let page = muster_actors::ports::store::PageRequest {
+        limit: 2,
+        after: None,
+    };
     let mut own = app.core.agents.owned_by(user, page).await?.items;
     match (own.pop(), own.pop()) {
         (Some(agent), None) => may_spend(agent),
@@ -62,7 +73,11 @@ async fn client_of(app: &App, caller: &Caller, request: &HireRequest) -> Result<
 
 /// A stopped agent cannot spend, even at its owner's request.
 pub(crate) fn may_spend(agent: Agent) -> Result<Agent, Refused> {
-    if agent.status.may_connect() { Ok(agent) } else { Err(ErrorCode::AgentUnavailable.into()) }
+    if agent.status.may_connect() {
+        Ok(agent)
+    } else {
+        Err(ErrorCode::AgentUnavailable.into())
+    }
 }
 
 /// Hires an agent by DID or id.
@@ -80,9 +95,16 @@ pub async fn hire(
 ) -> Handled {
     let agent = lookup(&app, &caller, &name).await?;
     let client = client_of(&app, &caller, &request).await?;
-    let (hiring, task) =
-        app.core.tasks.hirings.hire(caller.principal.user, &client, &agent, request, key).await?;
-    Answer::created(&Hired { hiring: hiring.view(), task: shown(&caller, &task) })
+    let (hiring, task) = app
+        .core
+        .tasks
+        .hirings
+        .hire(caller.principal.user, &client, &agent, request, key)
+        .await?;
+    Answer::created(&Hired {
+        hiring: hiring.view(),
+        task: shown(&caller, &task),
+    })
 }
 
 /// Which hirings.
@@ -103,9 +125,17 @@ pub struct ListParams {
 #[utoipa::path(get, path = "/api/v1/hirings", params(ListParams),
     responses((status = 200, body = Envelope<Vec<HiringView<'static>>>), Refusals))]
 pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>) -> Handled {
-    let page = PageParams { limit: params.limit, cursor: params.cursor }.request(&app)?;
+    let page = PageParams {
+        limit: params.limit,
+        cursor: params.cursor,
+    }
+    .request(&app)?;
     let skip = params.offset.unwrap_or(0);
-    let mut filter = HiringFilter { status: params.status, skip, ..HiringFilter::default() };
+    let mut filter = HiringFilter {
+        status: params.status,
+        skip,
+        ..HiringFilter::default()
+    };
     match (caller.principal.agent, caller.principal.user) {
         (Some(agent), _) => filter.agent = Some(agent),
         (None, user) => filter.user = user,
@@ -115,7 +145,11 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
 }
 
 /// The hiring and the caller's roles in it, if the caller may see it.
-async fn visible_hiring(app: &App, caller: &Caller, id: HiringId) -> Result<(Hiring, Vec<Role>), Refused> {
+async fn visible_hiring(
+    app: &App,
+    caller: &Caller,
+    id: HiringId,
+) -> Result<(Hiring, Vec<Role>), Refused> {
     let hiring = app.core.tasks.hirings.get(id).await?;
     let (_, mut roles) = visible(app, caller, hiring.task).await?;
     let user = caller.principal.acting_user();
@@ -133,7 +167,10 @@ async fn visible_hiring(app: &App, caller: &Caller, id: HiringId) -> Result<(Hir
 pub async fn show(app: State, caller: Caller, Id(id): Id<HiringId>) -> Handled {
     let (hiring, _) = visible_hiring(&app, &caller, id).await?;
     let task = app.core.tasks.queries.get(hiring.task).await?;
-    Answer::ok(&Hired { hiring: hiring.view(), task: shown(&caller, &task) })
+    Answer::ok(&Hired {
+        hiring: hiring.view(),
+        task: shown(&caller, &task),
+    })
 }
 
 /// The result of a hiring.
@@ -149,9 +186,17 @@ async fn end(app: &App, caller: &Caller, id: HiringId, role: Role, ending: Endin
     let (hiring, _) = visible_hiring(app, caller, id).await?;
     let provider = in_role(app, caller, hiring.task, role).await?.provider;
     let provider = (role == Role::Provider).then_some(provider);
-    let task = app.core.tasks.endings.finish(hiring.task, ending, caller.principal.agent, provider).await?;
+    let task = app
+        .core
+        .tasks
+        .endings
+        .finish(hiring.task, ending, caller.principal.agent, provider)
+        .await?;
     let hiring = app.core.tasks.hirings.get(id).await?;
-    Answer::ok(&Hired { hiring: hiring.view(), task: shown(caller, &task) })
+    Answer::ok(&Hired {
+        hiring: hiring.view(),
+        task: shown(caller, &task),
+    })
 }
 
 /// Submits the result of a hiring.
@@ -197,7 +242,14 @@ pub async fn cancel(
     Id(id): Id<HiringId>,
     Body(body): Body<Withdrawal>,
 ) -> Handled {
-    end(&app, &caller, id, Role::Client, Ending::cancelled(body.reason().as_deref())).await
+    end(
+        &app,
+        &caller,
+        id,
+        Role::Client,
+        Ending::cancelled(body.reason().as_deref()),
+    )
+    .await
 }
 
 /// Whether to wait.
@@ -214,14 +266,27 @@ pub struct Retry {
 #[utoipa::path(post, path = "/api/v1/hirings/{id}/retry", request_body = Retry,
     params(("id" = HiringId, Path, description = "The hiring.")),
     responses((status = 200, body = Envelope<Hired<'static>>), Refusals))]
-pub async fn retry(app: State, caller: Caller, Id(id): Id<HiringId>, Body(body): Body<Retry>) -> Handled {
+pub async fn retry(
+    app: State,
+    caller: Caller,
+    Id(id): Id<HiringId>,
+    Body(body): Body<Retry>,
+) -> Handled {
     let (hiring, roles) = visible_hiring(&app, &caller, id).await?;
     if !roles.contains(&Role::Client) {
         return Err(ErrorCode::Forbidden.into());
     }
     let client = may_spend(app.core.agents.get(hiring.client).await?)?;
-    let (hiring, task) = app.core.tasks.hirings.retry(&client, &hiring, body.queue).await?;
-    Answer::ok(&Hired { hiring: hiring.view(), task: shown(&caller, &task) })
+    let (hiring, task) = app
+        .core
+        .tasks
+        .hirings
+        .retry(&client, &hiring, body.queue)
+        .await?;
+    Answer::ok(&Hired {
+        hiring: hiring.view(),
+        task: shown(&caller, &task),
+    })
 }
 
 /// Lists the messages about a hiring, oldest first.
@@ -229,7 +294,10 @@ pub async fn retry(app: State, caller: Caller, Id(id): Id<HiringId>, Body(body):
     responses((status = 200, body = Envelope<Vec<Note>>), Refusals))]
 pub async fn list_messages(app: State, caller: Caller, Id(id): Id<HiringId>) -> Handled {
     let (hiring, _) = visible_hiring(&app, &caller, id).await?;
-    Answer::ok(&shown_notes(&caller, app.core.tasks.hirings.notes(hiring.id).await?))
+    Answer::ok(&shown_notes(
+        &caller,
+        app.core.tasks.hirings.notes(hiring.id).await?,
+    ))
 }
 
 /// Sends a message about a hiring.
@@ -246,5 +314,11 @@ pub async fn add_message(
 ) -> Handled {
     let (hiring, _) = visible_hiring(&app, &caller, id).await?;
     let requester = Requester::Account(&caller.principal);
-    Answer::created(&app.core.tasks.replies.send_message(requester, hiring.task, new.content).await?)
+    Answer::created(
+        &app.core
+            .tasks
+            .replies
+            .send_message(requester, hiring.task, new.content)
+            .await?,
+    )
 }

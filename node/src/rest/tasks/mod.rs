@@ -22,7 +22,9 @@ use muster_protocol::tasks::record::payment::Payment;
 use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::record::questions::{AnswersRequest, OpenQuestions};
 use muster_protocol::tasks::record::tags::Tags;
-use muster_protocol::tasks::record::{Note, Task, TaskRequest, TaskStatus, TaskView, TimelineEntry};
+use muster_protocol::tasks::record::{
+    Note, Task, TaskRequest, TaskStatus, TaskView, TimelineEntry,
+};
 use muster_protocol::tasks::selection::TypedSelection;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -41,7 +43,11 @@ pub use muster_actors::tasks::access::Role;
 pub async fn visible(app: &App, caller: &Caller, id: TaskId) -> Result<(Task, Vec<Role>), Refused> {
     let task = app.core.tasks.queries.get(id).await?;
     let roles = roles(app, caller, &task).await?;
-    if roles.is_empty() { Err(ErrorCode::NotFound.into()) } else { Ok((task, roles)) }
+    if roles.is_empty() {
+        Err(ErrorCode::NotFound.into())
+    } else {
+        Ok((task, roles))
+    }
 }
 
 /// Whether the caller is the task's client or that agent's owner.
@@ -52,41 +58,75 @@ fn is_clients(caller: &Caller, task: &Task) -> bool {
 
 /// Narrows a filter to the tasks that the caller has submitted, and their descendants of the same owner.
 pub fn submitted_by(caller: &Caller, filter: TaskFilter) -> TaskFilter {
-    match (caller.principal.agent, caller.agent.as_ref().and_then(|agent| agent.owner)) {
-        (Some(agent), None) => TaskFilter { agent: Some(agent), tree_of: Some(agent), ..filter },
-        (Some(agent), client_owner) => TaskFilter { client_owner, tree_of: Some(agent), ..filter },
-        (None, _) => TaskFilter { client_owner: caller.principal.user, ..filter },
+    match (
+        caller.principal.agent,
+        caller.agent.as_ref().and_then(|agent| agent.owner),
+    ) {
+        (Some(agent), None) => TaskFilter {
+            agent: Some(agent),
+            tree_of: Some(agent),
+            ..filter
+        },
+        (Some(agent), client_owner) => TaskFilter {
+            client_owner,
+            tree_of: Some(agent),
+            ..filter
+        },
+        (None, _) => TaskFilter {
+            client_owner: caller.principal.user,
+            ..filter
+        },
     }
 }
 
 /// A task as the caller sees it.
 pub fn shown<'a>(caller: &Caller, task: &'a Task) -> TaskView<'a> {
-    if is_clients(caller, task) { task.client_view() } else { task.view() }
+    if is_clients(caller, task) {
+        task.client_view()
+    } else {
+        task.view()
+    }
 }
 
 /// Hides the user id on each note, unless it is the caller's or its owner's.
 pub fn shown_notes(caller: &Caller, notes: Vec<Note>) -> Vec<Note> {
-    let own = caller.principal.user.or_else(|| caller.agent.as_ref().and_then(|agent| agent.owner));
-    let shown =
-        |note: Note| Note { from_user_id: note.from_user_id.filter(|user| own == Some(*user)), ..note };
+    let own = caller
+        .principal
+        .user
+        .or_else(|| caller.agent.as_ref().and_then(|agent| agent.owner));
+    let shown = |note: Note| Note {
+        from_user_id: note.from_user_id.filter(|user| own == Some(*user)),
+        ..note
+    };
     notes.into_iter().map(shown).collect()
 }
 
 async fn roles(app: &App, caller: &Caller, task: &Task) -> Result<Vec<Role>, Refusal> {
-    app.core.tasks.access.roles(Requester::Account(&caller.principal), task).await
+    app.core
+        .tasks
+        .access
+        .roles(Requester::Account(&caller.principal), task)
+        .await
 }
 
 /// The task, if the caller has that role in it. Another role is `forbidden`, and none is `not_found`.
 pub async fn in_role(app: &App, caller: &Caller, id: TaskId, role: Role) -> Result<Task, Refused> {
     let (task, roles) = visible(app, caller, id).await?;
-    if roles.contains(&role) { Ok(task) } else { Err(ErrorCode::Forbidden.into()) }
+    if roles.contains(&role) {
+        Ok(task)
+    } else {
+        Err(ErrorCode::Forbidden.into())
+    }
 }
 
 /// The provider on whose behalf the caller ends a task. A worker that lost its lease may still be in time.
 pub async fn provider_of(app: &App, caller: &Caller, id: TaskId) -> Result<AgentId, Refused> {
     let task = app.core.tasks.queries.get_without_input(id).await?;
-    let has_had_it =
-        |agent: &AgentId| task.queue.as_ref().is_some_and(|record| record.workers.contains(agent));
+    let has_had_it = |agent: &AgentId| {
+        task.queue
+            .as_ref()
+            .is_some_and(|record| record.workers.contains(agent))
+    };
     if let Some(worker) = caller.principal.agent.filter(has_had_it) {
         return Ok(worker);
     }
@@ -110,7 +150,10 @@ pub struct NewTask<'a> {
 impl<'a> NewTask<'a> {
     /// As the task's client sees it.
     pub async fn of(app: &App, created: &'a Created) -> Self {
-        Self { queue: app.core.queues.stats.outlook(&created.task).await, task: created.view() }
+        Self {
+            queue: app.core.queues.stats.outlook(&created.task).await,
+            task: created.view(),
+        }
     }
 }
 
@@ -137,7 +180,10 @@ pub async fn create(
 ) -> Handled {
     let (tasks, client) = (&app.core.tasks, caller.acting()?);
     let task = if request.key.is_some() || request.parent_task_id.is_some() {
-        tasks.submitter.create_with_key(client, request, key_text(&app, &headers)?.as_deref()).await?
+        tasks
+            .submitter
+            .create_with_key(client, request, key_text(&app, &headers)?.as_deref())
+            .await?
     } else {
         tasks.submitter.create(client, request, key).await?
     };
@@ -204,7 +250,11 @@ pub enum ListRole {
 #[utoipa::path(get, path = "/api/v1/tasks", params(ListParams),
     responses((status = 200, body = Envelope<Vec<TaskView<'static>>>), Refusals))]
 pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>) -> Handled {
-    let page = PageParams { limit: params.limit, cursor: params.cursor }.request(&app)?;
+    let page = PageParams {
+        limit: params.limit,
+        cursor: params.cursor,
+    }
+    .request(&app)?;
     let typed = TypedSelection {
         tags: params.tags.as_deref(),
         error_type: params.error_type.as_deref(),
@@ -229,7 +279,11 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
         None => Vec::new(),
     };
     // The parent's client does not see the tags of other owners' children, and must not find them out by filtering.
-    let of_parent = if filter.selection.tags.is_empty() { of_parent } else { Vec::new() };
+    let of_parent = if filter.selection.tags.is_empty() {
+        of_parent
+    } else {
+        Vec::new()
+    };
     match (caller.principal.agent, caller.principal.user) {
         _ if !of_parent.is_empty() => {}
         _ if params.descendants == Some(true) => filter = submitted_by(&caller, filter),
@@ -244,18 +298,23 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
                 ListRole::Client => (&mut filter.client, "client_agent_id"),
             };
             if side.replace(agent).is_some_and(|named| named != agent) {
-                let message =
-                    format!("conflicts with the agent id in `{other}`. Remove one of the two parameters");
+                let message = format!(
+                    "conflicts with the agent id in `{other}`. Remove one of the two parameters"
+                );
                 return Err(Refusal::field(ErrorCode::InvalidPayload, "role", message).into());
             }
         }
         (Some(_), None) => {
-            let message =
-                "to use this filter, set the X-Agent-ID header to the agent whose tasks you want to list";
+            let message = "to use this filter, set the X-Agent-ID header to the agent whose tasks you want to list";
             return Err(Refusal::field(ErrorCode::InvalidPayload, "role", message).into());
         }
     }
-    let page = app.core.tasks.queries.with_inputs(app.core.tasks.queries.list(filter, page).await?).await?;
+    let page = app
+        .core
+        .tasks
+        .queries
+        .with_inputs(app.core.tasks.queries.list(filter, page).await?)
+        .await?;
     // Serialized here, because a view borrows its task.
     Answer::page(&page, |task| {
         if !matches!(of_parent[..], [Role::Client | Role::RootClient])
@@ -273,12 +332,21 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<ListParams>
             payment: Payment::default(),
             ..task.clone()
         };
-        Json::of(&TaskView { held_by: None, ..outline.view() })
+        Json::of(&TaskView {
+            held_by: None,
+            ..outline.view()
+        })
     })
 }
 
 async fn roles_if_any(app: &App, caller: &Caller, id: TaskId) -> Result<Vec<Role>, Refusal> {
-    match app.core.tasks.access.as_party(Requester::Account(&caller.principal), id).await {
+    match app
+        .core
+        .tasks
+        .access
+        .as_party(Requester::Account(&caller.principal), id)
+        .await
+    {
         Err(refusal) if refusal.code == ErrorCode::NotFound => Ok(Vec::new()),
         found => found.map(|(_, roles)| roles),
     }
@@ -316,7 +384,10 @@ pub async fn show_to(app: &App, caller: &Caller, id: TaskId) -> Result<Json, Ref
         return Err(tasks.endings.end_damaged(id).await.into());
     }
     let task = tasks.queries.with_input(&task).await?;
-    Ok(Json::of(&TaskWithCheckpoint { task: shown(caller, &task), checkpoint }))
+    Ok(Json::of(&TaskWithCheckpoint {
+        task: shown(caller, &task),
+        checkpoint,
+    }))
 }
 
 /// Completes a task.
@@ -337,7 +408,13 @@ pub async fn complete(
         .core
         .tasks
         .endings
-        .close(id, done.ending(), caller.principal.agent, Some(provider), closing)
+        .close(
+            id,
+            done.ending(),
+            caller.principal.agent,
+            Some(provider),
+            closing,
+        )
         .await?;
     Answer::ok(&shown(&caller, &task))
 }
@@ -348,14 +425,25 @@ pub async fn complete(
 #[utoipa::path(put, path = "/api/v1/tasks/{id}/fail", request_body = Failure,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
-pub async fn fail(app: State, caller: Caller, Id(id): Id<TaskId>, Body(failure): Body<Failure>) -> Handled {
+pub async fn fail(
+    app: State,
+    caller: Caller,
+    Id(id): Id<TaskId>,
+    Body(failure): Body<Failure>,
+) -> Handled {
     let provider = provider_of(&app, &caller, id).await?;
     let closing = failure.closing();
     let task = app
         .core
         .tasks
         .endings
-        .close(id, failure.ending(), caller.principal.agent, Some(provider), closing)
+        .close(
+            id,
+            failure.ending(),
+            caller.principal.agent,
+            Some(provider),
+            closing,
+        )
         .await?;
     Answer::ok(&shown(&caller, &task))
 }
@@ -367,8 +455,18 @@ pub async fn fail(app: State, caller: Caller, Id(id): Id<TaskId>, Body(failure):
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/cancel", request_body = Withdrawal,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<TaskView<'static>>), Refusals))]
-pub async fn cancel(app: State, party: Party, Id(id): Id<TaskId>, Body(body): Body<Withdrawal>) -> Handled {
-    let task = app.core.tasks.cancellation.withdraw(party.requester(), id, body).await?;
+pub async fn cancel(
+    app: State,
+    party: Party,
+    Id(id): Id<TaskId>,
+    Body(body): Body<Withdrawal>,
+) -> Handled {
+    let task = app
+        .core
+        .tasks
+        .cancellation
+        .withdraw(party.requester(), id, body)
+        .await?;
     match party {
         Party::Account(caller) => Answer::ok(&shown(&caller, &task)),
         Party::EndUser(_) => Answer::ok(
@@ -390,7 +488,13 @@ pub async fn answer(
     Id(id): Id<TaskId>,
     Body(request): Body<AnswersRequest>,
 ) -> Handled {
-    Answer::ok(&app.core.tasks.replies.answer(party.requester(), id, request).await?)
+    Answer::ok(
+        &app.core
+            .tasks
+            .replies
+            .answer(party.requester(), id, request)
+            .await?,
+    )
 }
 
 /// The new provider of a task.
@@ -414,7 +518,12 @@ pub async fn reassign(
 ) -> Handled {
     let task = in_role(&app, &caller, id, Role::Client).await?;
     let client = app.core.agents.get(task.client).await?;
-    let task = app.core.tasks.reassignment.reassign(&client, id, body.provider_agent_id).await?;
+    let task = app
+        .core
+        .tasks
+        .reassignment
+        .reassign(&client, id, body.provider_agent_id)
+        .await?;
     Answer::ok(&shown(&caller, &task))
 }
 
@@ -423,7 +532,13 @@ pub async fn reassign(
     responses((status = 200, body = Envelope<Vec<TimelineEntry>>), Refusals))]
 pub async fn timeline(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
     let (_, roles) = visible(&app, &caller, id).await?;
-    Answer::ok(&app.core.tasks.access.timeline_for(id, &roles, Inspector::of(&caller.principal)).await?)
+    Answer::ok(
+        &app.core
+            .tasks
+            .access
+            .timeline_for(id, &roles, Inspector::of(&caller.principal))
+            .await?,
+    )
 }
 
 /// Which messages about a task.
@@ -453,7 +568,13 @@ pub async fn list_messages(
     };
     Answer::ok(&match party {
         Party::Account(caller) => shown_notes(&caller, notes),
-        Party::EndUser(_) => notes.into_iter().map(|note| Note { from_user_id: None, ..note }).collect(),
+        Party::EndUser(_) => notes
+            .into_iter()
+            .map(|note| Note {
+                from_user_id: None,
+                ..note
+            })
+            .collect(),
     })
 }
 
@@ -478,6 +599,15 @@ pub async fn add_message(
     Id(id): Id<TaskId>,
     Body(new): Body<NewMessage>,
 ) -> Handled {
-    party.end_user().map(|user| app.core.conversations.take_rate(user)).transpose()?;
-    Answer::created(&app.core.tasks.replies.send_message(party.requester(), id, new.content).await?)
+    party
+        .end_user()
+        .map(|user| app.core.conversations.take_rate(user))
+        .transpose()?;
+    Answer::created(
+        &app.core
+            .tasks
+            .replies
+            .send_message(party.requester(), id, new.content)
+            .await?,
+    )
 }

@@ -44,7 +44,11 @@ pub async fn list_staff_questions(
     caller: Caller,
     Params(params): Params<QuestionParams>,
 ) -> Handled {
-    let page = PageParams { limit: params.limit, cursor: params.cursor }.request(&app)?;
+    let page = PageParams {
+        limit: params.limit,
+        cursor: params.cursor,
+    }
+    .request(&app)?;
     let typed = TypedSelection {
         tags: params.tags.as_deref(),
         created_after: params.created_after.as_deref(),
@@ -58,10 +62,18 @@ pub async fn list_staff_questions(
         asks_owner: true,
         ..TaskFilter::default()
     };
-    let Page { items, total, next } =
-        app.core.tasks.queries.list(submitted_by(&caller, filter), page).await?;
+    let Page { items, total, next } = app
+        .core
+        .tasks
+        .queries
+        .list(submitted_by(&caller, filter), page)
+        .await?;
     Answer::page(
-        &Page { items: items.iter().flat_map(StaffQuestion::all_of).collect(), total, next },
+        &Page {
+            items: items.iter().flat_map(StaffQuestion::all_of).collect(),
+            total,
+            next,
+        },
         Json::of,
     )
 }

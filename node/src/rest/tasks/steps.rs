@@ -23,8 +23,17 @@ use crate::rest::views::{Envelope, Refusals};
 /// A task is for its parties, and for the side of the worker that has parked it.
 async fn check_visible(app: &App, caller: &Caller, task: &Task) -> Result<(), Refused> {
     let tasks = &app.core.tasks;
-    let is_party = !tasks.access.roles(Requester::Account(&caller.principal), task).await?.is_empty();
-    if is_party || tasks.access.speaks_for_last_worker(Inspector::of(&caller.principal), task).await? {
+    let is_party = !tasks
+        .access
+        .roles(Requester::Account(&caller.principal), task)
+        .await?
+        .is_empty();
+    if is_party
+        || tasks
+            .access
+            .speaks_for_last_worker(Inspector::of(&caller.principal), task)
+            .await?
+    {
         return Ok(());
     }
     Err(ErrorCode::NotFound.into())
@@ -43,15 +52,25 @@ pub async fn page_of(
     inspector: Inspector,
 ) -> Result<Page<StepView>, Refused> {
     let request = params.request(app)?;
-    let number =
-        request.after.map_or(0, |cursor| u32::try_from(u128::from_be_bytes(cursor)).unwrap_or(u32::MAX));
+    let number = request.after.map_or(0, |cursor| {
+        u32::try_from(u128::from_be_bytes(cursor)).unwrap_or(u32::MAX)
+    });
     let (mut items, total) = app
         .core
         .tasks
         .steps
-        .list(task, StepSelection::From { number, limit: request.limit + 1 }, inspector)
+        .list(
+            task,
+            StepSelection::From {
+                number,
+                limit: request.limit + 1,
+            },
+            inspector,
+        )
         .await?;
-    let next = items.get(request.limit).map(|step| u128::from(step.number).to_be_bytes());
+    let next = items
+        .get(request.limit)
+        .map(|step| u128::from(step.number).to_be_bytes());
     items.truncate(request.limit);
     Ok(Page { items, total, next })
 }
@@ -66,7 +85,10 @@ pub async fn list_steps(
     Params(params): Params<PageParams>,
 ) -> Handled {
     let task = visible(&app, &caller, id).await?;
-    Answer::page(&page_of(&app, &task, &params, Inspector::of(&caller.principal)).await?, Json::of)
+    Answer::page(
+        &page_of(&app, &task, &params, Inspector::of(&caller.principal)).await?,
+        Json::of,
+    )
 }
 
 /// Returns one step.
@@ -77,7 +99,13 @@ pub async fn list_steps(
     responses((status = 200, body = Envelope<StepDetail>), Refusals))]
 pub async fn show_step(app: State, caller: Caller, Pair(id, number): Pair<TaskId, u32>) -> Handled {
     let task = visible(&app, &caller, id).await?;
-    Answer::ok(&app.core.tasks.steps.get(&task, number, Inspector::of(&caller.principal)).await?)
+    Answer::ok(
+        &app.core
+            .tasks
+            .steps
+            .get(&task, number, Inspector::of(&caller.principal))
+            .await?,
+    )
 }
 
 /// Returns the handler's log, oldest line first.
@@ -87,7 +115,13 @@ pub async fn show_step(app: State, caller: Caller, Pair(id, number): Pair<TaskId
     responses((status = 200, body = Envelope<Vec<LogLine>>), Refusals))]
 pub async fn logs(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
     visible(&app, &caller, id).await?;
-    Answer::ok(&app.core.tasks.steps.log_lines(id, None, Inspector::of(&caller.principal)).await?)
+    Answer::ok(
+        &app.core
+            .tasks
+            .steps
+            .log_lines(id, None, Inspector::of(&caller.principal))
+            .await?,
+    )
 }
 
 /// Which records.
@@ -111,13 +145,21 @@ pub async fn records(
     Id(id): Id<TaskId>,
     Params(params): Params<RecordParams>,
 ) -> Handled {
-    let (task, agent) =
-        (app.core.tasks.queries.get_without_input(id).await?, caller.principal.agent.unwrap_or(NOBODY));
+    let (task, agent) = (
+        app.core.tasks.queries.get_without_input(id).await?,
+        caller.principal.agent.unwrap_or(NOBODY),
+    );
     if !app.core.tasks.access.may_replay(&task, agent).await? {
         check_visible(&app, &caller, &task).await?;
     }
     let (from, only_waiting) = (params.from.unwrap_or(0), params.waiting == Some(true));
-    Answer::ok(&app.core.tasks.steps.records(&task, caller.acting()?.id, from, only_waiting).await?)
+    Answer::ok(
+        &app.core
+            .tasks
+            .steps
+            .records(&task, caller.acting()?.id, from, only_waiting)
+            .await?,
+    )
 }
 
 /// Lists the children that cannot start yet.
@@ -129,7 +171,13 @@ pub async fn records(
 pub async fn queued_children(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
     let task = app.core.tasks.queries.get_without_input(id).await?;
     check_visible(&app, &caller, &task).await?;
-    Answer::ok(&app.core.tasks.steps.queued_children(&task, caller.acting()?.id).await?)
+    Answer::ok(
+        &app.core
+            .tasks
+            .steps
+            .queued_children(&task, caller.acting()?.id)
+            .await?,
+    )
 }
 
 /// A task that waits to be continued.
@@ -145,8 +193,17 @@ pub struct ParkedTask {
 /// and still have a cursor.
 #[utoipa::path(get, path = "/api/v1/queues/parked", params(PageParams),
     responses((status = 200, body = Envelope<Vec<ParkedTask>>), Refusals))]
-pub async fn list_parked(app: State, caller: Caller, Params(params): Params<PageParams>) -> Handled {
-    let page = app.core.tasks.assignments.parked(caller.acting()?, params.request(&app)?).await?;
+pub async fn list_parked(
+    app: State,
+    caller: Caller,
+    Params(params): Params<PageParams>,
+) -> Handled {
+    let page = app
+        .core
+        .tasks
+        .assignments
+        .parked(caller.acting()?, params.request(&app)?)
+        .await?;
     Answer::page(&page, |task| ParkedTask {
         id: task.id,
         capability: task.capability.clone(),
@@ -161,7 +218,13 @@ pub async fn list_parked(app: State, caller: Caller, Params(params): Params<Page
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/replay", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<Assignment<'static>>), Refusals))]
 pub async fn replay(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
-    Answer::ok(&app.core.tasks.assignments.replay(id, caller.acting()?.id).await?)
+    Answer::ok(
+        &app.core
+            .tasks
+            .assignments
+            .replay(id, caller.acting()?.id)
+            .await?,
+    )
 }
 
 /// Creates up to 100 children of a task that the caller is working on.
@@ -176,5 +239,11 @@ pub async fn create_children(
     Id(id): Id<TaskId>,
     Body(request): Body<ChildrenRequest>,
 ) -> Handled {
-    Answer::ok(&app.core.tasks.children.create_many(caller.acting()?, id, request).await?)
+    Answer::ok(
+        &app.core
+            .tasks
+            .children
+            .create_many(caller.acting()?, id, request)
+            .await?,
+    )
 }

@@ -30,15 +30,31 @@ pub async fn report_usage(
     Id(id): Id<TaskId>,
     Body(report): Body<UsageReport>,
 ) -> Handled {
-    let owner = if let Tenant::User(user) = worker.tenant { Some(user) } else { None };
-    Answer::ok(&Box::pin(app.core.usage.report(worker.acting_agent()?, owner, id, report)).await?)
+    let owner = if let Tenant::User(user) = worker.tenant {
+        Some(user)
+    } else {
+        None
+    };
+    Answer::ok(
+        &Box::pin(
+            app.core
+                .usage
+                .report(worker.acting_agent()?, owner, id, report),
+        )
+        .await?,
+    )
 }
 
 /// Returns the usage of a task, its steps and its descendants.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/usage", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<TaskUsage>), Refusals))]
 pub async fn show_task_usage(app: State, caller: Caller, Id(id): Id<TaskId>) -> Handled {
-    Answer::ok(&app.core.usage.of_task(&visible(&app, &caller, id).await?).await?)
+    Answer::ok(
+        &app.core
+            .usage
+            .of_task(&visible(&app, &caller, id).await?)
+            .await?,
+    )
 }
 
 /// Changes the budget of an open task.
@@ -53,7 +69,12 @@ pub async fn change_budget(
     Id(id): Id<TaskId>,
     Body(change): Body<BudgetChange>,
 ) -> Handled {
-    let task = app.core.tasks.access.as_client(Requester::Account(&caller.principal), id).await?;
+    let task = app
+        .core
+        .tasks
+        .access
+        .as_client(Requester::Account(&caller.principal), id)
+        .await?;
     Answer::ok(&Box::pin(app.core.usage.change_budget(&task, &change)).await?)
 }
 
@@ -74,25 +95,50 @@ pub struct UsageParams {
     pub before: Option<String>,
 }
 
-pub async fn sums_for(app: &App, caller: &Caller, params: &UsageParams) -> Result<Vec<UsageSum>, Refused> {
+pub async fn sums_for(
+    app: &App,
+    caller: &Caller,
+    params: &UsageParams,
+) -> Result<Vec<UsageSum>, Refused> {
     let filled = |text: &Option<String>| text.clone().filter(|text| !text.trim().is_empty());
-    let (per, since) = (filled(&params.per), filled(&params.since).unwrap_or("30d".into()));
-    per.iter().try_for_each(|per| tags::check_name(per, "per"))?;
+    let (per, since) = (
+        filled(&params.per),
+        filled(&params.since).unwrap_or("30d".into()),
+    );
+    per.iter()
+        .try_for_each(|per| tags::check_name(per, "per"))?;
     let typed = TypedSelection {
         tags: params.tags.as_deref(),
         created_after: Some(&since),
         created_before: params.before.as_deref(),
         ..TypedSelection::default()
     };
-    let selection =
-        typed.read(app.core.environment.now()).map_err(|refusal| match refusal.field.as_deref() {
+    let selection = typed.read(app.core.environment.now()).map_err(|refusal| {
+        match refusal.field.as_deref() {
             Some("created_after") => refusal.named("since"),
             Some("created_before") => refusal.named("before"),
             _ => refusal,
-        })?;
-    let user = caller.principal.user.or_else(|| caller.agent.as_ref()?.owner);
-    let owner = user.map(|user| *user.as_bytes()).or(caller.principal.agent.map(|agent| *agent.as_bytes()));
-    Ok(app.core.usage.sums(owner, UsageQuery { selection, per, every: params.every }).await?)
+        }
+    })?;
+    let user = caller
+        .principal
+        .user
+        .or_else(|| caller.agent.as_ref()?.owner);
+    let owner = user
+        .map(|user| *user.as_bytes())
+        .or(caller.principal.agent.map(|agent| *agent.as_bytes()));
+    Ok(app
+        .core
+        .usage
+        .sums(
+            owner,
+            UsageQuery {
+                selection,
+                per,
+                every: params.every,
+            },
+        )
+        .await?)
 }
 
 /// Returns usage totals for the tasks of the caller's owner.

@@ -13,10 +13,16 @@ use super::steps;
 use crate::damage::Damage;
 use crate::sql::{Dialect, Failure, Row, Sql, Value, values};
 
-pub async fn save(sql: &Sql<'_>, task: TaskId, new: &NewCheckpoint, now: Timestamp) -> Result<(), Failure> {
+pub async fn save(
+    sql: &Sql<'_>,
+    task: TaskId,
+    new: &NewCheckpoint,
+    now: Timestamp,
+) -> Result<(), Failure> {
     let save = "INSERT INTO worker_checkpoints (task, seq, updated_at, state) VALUES (?1, coalesce(?2::bigint, 1), ?3, ?4)
         ON CONFLICT (task) DO UPDATE SET seq = coalesce(?2, worker_checkpoints.seq + 1), updated_at = ?3, state = excluded.state";
-    sql.defer(save, &values![task, new.seq, now, &new.state]).await
+    sql.defer(save, &values![task, new.seq, now, &new.state])
+        .await
 }
 
 /// The tasks whose appends save something for a claim that has ended. The next claim may already have read what was
@@ -27,8 +33,10 @@ pub async fn too_late(sql: &Sql<'_>, appends: &[Append]) -> Result<Vec<TaskId>, 
         attempt: u32,
         phase: Phase,
     }
-    let attempts: Vec<(TaskId, u32)> =
-        appends.iter().filter_map(|append| Some((append.task, append.saved.as_ref()?.attempt?))).collect();
+    let attempts: Vec<(TaskId, u32)> = appends
+        .iter()
+        .filter_map(|append| Some((append.task, append.saved.as_ref()?.attempt?)))
+        .collect();
     if attempts.is_empty() {
         return Ok(Vec::new());
     }
@@ -43,14 +51,28 @@ pub async fn too_late(sql: &Sql<'_>, appends: &[Append]) -> Result<Vec<TaskId>, 
     let read = |row: &mut Row<'_>| {
         let task = row.take()?;
         // A job whose state is damaged has no claim any more.
-        let unclaimed = Work { attempt: 0, phase: Phase::Parked };
-        Ok((task, row.cell()?.document_unless(Damage::of("work", task))?.unwrap_or(unclaimed)))
+        let unclaimed = Work {
+            attempt: 0,
+            phase: Phase::Parked,
+        };
+        Ok((
+            task,
+            row.cell()?
+                .document_unless(Damage::of("work", task))?
+                .unwrap_or(unclaimed),
+        ))
     };
     let found: HashMap<TaskId, Work> = sql.many(query, &tasks, read).await?.into_iter().collect();
     let is_over = |(task, attempt): &(TaskId, u32)| {
-        found.get(task).is_some_and(|work| work.attempt != *attempt || work.phase != Phase::Claimed)
+        found
+            .get(task)
+            .is_some_and(|work| work.attempt != *attempt || work.phase != Phase::Claimed)
     };
-    Ok(attempts.into_iter().filter(is_over).map(|(task, _)| task).collect())
+    Ok(attempts
+        .into_iter()
+        .filter(is_over)
+        .map(|(task, _)| task)
+        .collect())
 }
 
 pub async fn save_appended(sql: &Sql<'_>, appends: &[&Append]) -> Result<(), Failure> {

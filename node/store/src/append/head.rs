@@ -19,6 +19,11 @@ impl Head {
     #[must_use]
     pub fn admits(&self, append: &Append) -> bool {
         let expected = self.last_seq + 1..;
-        !self.closed && append.chunks.iter().zip(expected).all(|(chunk, seq)| chunk.seq == seq)
+        !self.closed
+            && append
+                .chunks
+                .iter()
+                .zip(expected)
+                .all(|(chunk, seq)| chunk.seq == seq)
     }
 }

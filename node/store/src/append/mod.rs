@@ -24,7 +24,11 @@ pub type BeginTasks = for<'a> fn(
 ) -> BoxFuture<'a, Result<HashMap<TaskId, TaskStatus>, Failure>>;
 
 pub(crate) fn weight(append: &Append) -> Weight {
-    Weight { rows: append.chunks.len(), urgency: append.urgency, ..Weight::row(append.weight()) }
+    Weight {
+        rows: append.chunks.len(),
+        urgency: append.urgency,
+        ..Weight::row(append.weight())
+    }
 }
 
 /// The reply to an append, once its chunks are durable.

@@ -19,8 +19,11 @@ pub const DOCUMENTS: &str = "error, key, digest, marks, state, output, result, e
 
 static UPSERT: LazyLock<String> = LazyLock::new(|| {
     let columns = format!("task, {OUTLINE}, {DOCUMENTS}, bytes");
-    let changes: Vec<String> =
-        columns.split(", ").skip(2).map(|name| format!("{name} = excluded.{name}")).collect();
+    let changes: Vec<String> = columns
+        .split(", ")
+        .skip(2)
+        .map(|name| format!("{name} = excluded.{name}"))
+        .collect();
     format!(
         "INSERT INTO steps ({columns}) VALUES ({}) ON CONFLICT (task, number) DO UPDATE SET {}
         WHERE excluded.revision > steps.revision",
@@ -77,7 +80,10 @@ pub async fn save(sql: &Sql<'_>, all: &[&TaskSteps]) -> Result<(), Failure> {
             }
         }
     }
-    let rows: Vec<_> = newest.into_iter().map(|((task, _), record)| row_of(task, record)).collect();
+    let rows: Vec<_> = newest
+        .into_iter()
+        .map(|((task, _), record)| row_of(task, record))
+        .collect();
     sql.defer_each(&UPSERT, &rows).await?;
     for steps in all.iter().filter(|steps| !steps.writes.logs.is_empty()) {
         Box::pin(save_log(sql, steps)).await?;
@@ -86,10 +92,16 @@ pub async fn save(sql: &Sql<'_>, all: &[&TaskSteps]) -> Result<(), Failure> {
 }
 
 async fn save_log(sql: &Sql<'_>, steps: &TaskSteps) -> Result<(), Failure> {
-    let TaskSteps { task, agent, writes, log_lines_max } = steps;
+    let TaskSteps {
+        task,
+        agent,
+        writes,
+        log_lines_max,
+    } = steps;
     let count = "SELECT count(*), coalesce(max(number), 0) FROM task_logs WHERE task = ?1";
-    let (count, last): (usize, u64) =
-        sql.one(count, &values![*task], |row| Ok((row.take()?, row.take()?))).await?;
+    let (count, last): (usize, u64) = sql
+        .one(count, &values![*task], |row| Ok((row.take()?, row.take()?)))
+        .await?;
     let mut rows = Vec::new();
     for (number, line) in (last + 1..).zip(&writes.logs) {
         let (id, key) = (hash_of(&line.id), line.key.as_deref().map(hash_of));
@@ -106,7 +118,8 @@ async fn save_log(sql: &Sql<'_>, steps: &TaskSteps) -> Result<(), Failure> {
             &line.message
         ]));
     }
-    let insert = "INSERT INTO task_logs (task, id, number, agent, at, level, step_key, step, message)
+    let insert =
+        "INSERT INTO task_logs (task, id, number, agent, at, level, step_key, step, message)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9) ON CONFLICT (task, id) DO NOTHING";
     let excess = (count + sql.each(insert, &rows).await?).saturating_sub(*log_lines_max);
     if excess > 0 {

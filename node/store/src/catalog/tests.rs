@@ -12,45 +12,90 @@ use crate::sql::{Sql, ready, transaction};
 
 /// Not copied. Journals are compacted first, and cleared by an erasure; the others are about running nodes.
 const ONLY_SQLITE: [&str; 2] = ["chunk_journal", "loads"];
-const ONLY_POSTGRES: [&str; 6] =
-    ["clocks", "loads", "muster_schema", "stream_journal_rows", "stream_journals", "writes"];
+const ONLY_POSTGRES: [&str; 6] = [
+    "clocks",
+    "loads",
+    "muster_schema",
+    "stream_journal_rows",
+    "stream_journals",
+    "writes",
+];
 
 fn known(others: &[&str]) -> BTreeSet<String> {
-    TABLES.iter().map(|table| table.name).chain(others.iter().copied()).map(String::from).collect()
+    TABLES
+        .iter()
+        .map(|table| table.name)
+        .chain(others.iter().copied())
+        .map(String::from)
+        .collect()
 }
 
 /// Both files of the embedded store in one database.
 fn embedded() -> Embedded {
     let database = Embedded::new(rusqlite::Connection::open_in_memory().unwrap());
     crate::migrations::sqlite(&database).unwrap();
-    database.lock().pragma_update(None, "user_version", 0).unwrap();
+    database
+        .lock()
+        .pragma_update(None, "user_version", 0)
+        .unwrap();
     crate::migrations::figures(&database).unwrap();
     database
 }
 
 fn texts(database: &Embedded, query: &str) -> BTreeSet<String> {
-    ready(Sql::Sqlite(database).many(query, &[], |row| row.take())).unwrap().into_iter().collect()
+    ready(Sql::Sqlite(database).many(query, &[], |row| row.take()))
+        .unwrap()
+        .into_iter()
+        .collect()
 }
 
 #[tokio::test]
 async fn every_table_is_in_the_catalog_with_the_same_columns_in_both_databases() {
     let embedded = embedded();
-    assert_eq!(texts(&embedded, "SELECT name FROM sqlite_schema WHERE type = 'table'"), known(&ONLY_SQLITE));
+    assert_eq!(
+        texts(
+            &embedded,
+            "SELECT name FROM sqlite_schema WHERE type = 'table'"
+        ),
+        known(&ONLY_SQLITE)
+    );
 
     let server = Server::start_without_fsync();
-    let store = SqlStore::postgres(&server.database("catalog"), None, &Limits::default()).await.unwrap();
-    let listed = |query| server.query("catalog", query).lines().map(String::from).collect::<BTreeSet<_>>();
-    assert_eq!(listed("SELECT tablename FROM pg_tables WHERE schemaname = 'public'"), known(&ONLY_POSTGRES));
+    let store = SqlStore::postgres(&server.database("catalog"), None, &Limits::default())
+        .await
+        .unwrap();
+    let listed = |query| {
+        server
+            .query("catalog", query)
+            .lines()
+            .map(String::from)
+            .collect::<BTreeSet<_>>()
+    };
+    assert_eq!(
+        listed("SELECT tablename FROM pg_tables WHERE schemaname = 'public'"),
+        known(&ONLY_POSTGRES)
+    );
     let set_by_the_copy = ["message_seqs", "stream_epochs"].map(String::from).into();
     assert_eq!(
         listed("SELECT sequencename FROM pg_sequences WHERE sequencename <> 'writers'"),
         set_by_the_copy
     );
-    let names =
-        |columns: Vec<(String, String)>| columns.into_iter().map(|(name, _)| name).collect::<Vec<_>>();
+    let names = |columns: Vec<(String, String)>| {
+        columns
+            .into_iter()
+            .map(|(name, _)| name)
+            .collect::<Vec<_>>()
+    };
     for Table { name, .. } in TABLES {
-        let in_postgres = store.read(transaction!(|sql| sql.columns(name).await)).await.unwrap();
-        assert_eq!(names(ready(Sql::Sqlite(&embedded).columns(name)).unwrap()), names(in_postgres), "{name}");
+        let in_postgres = store
+            .read(transaction!(|sql| sql.columns(name).await))
+            .await
+            .unwrap();
+        assert_eq!(
+            names(ready(Sql::Sqlite(&embedded).columns(name)).unwrap()),
+            names(in_postgres),
+            "{name}"
+        );
     }
 }
 
@@ -58,8 +103,10 @@ async fn every_table_is_in_the_catalog_with_the_same_columns_in_both_databases()
 fn a_table_comes_after_those_that_it_refers_to() {
     let embedded = embedded();
     for (at, Table { name, .. }) in TABLES.iter().enumerate() {
-        for referred in texts(&embedded, &format!("SELECT \"table\" FROM pragma_foreign_key_list('{name}')"))
-        {
+        for referred in texts(
+            &embedded,
+            &format!("SELECT \"table\" FROM pragma_foreign_key_list('{name}')"),
+        ) {
             assert!(
                 TABLES[..at].iter().any(|earlier| earlier.name == referred),
                 "{name} refers to {referred}"
@@ -74,7 +121,9 @@ fn deleting_a_task_reads_no_whole_table() {
         let WithTask(condition) = rule else { continue };
         let plan = crate::sqlite::tests::plan(&format!("DELETE FROM {table} WHERE {condition}"), 1);
         assert!(
-            !plan.iter().any(|step| step.starts_with("SCAN") && !step.contains("rarray")),
+            !plan
+                .iter()
+                .any(|step| step.starts_with("SCAN") && !step.contains("rarray")),
             "{table}: {plan:?}"
         );
     }
@@ -82,11 +131,19 @@ fn deleting_a_task_reads_no_whole_table() {
 
 #[test]
 fn the_manual_lists_every_table() {
-    let page =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/tables.md"))
-            .unwrap();
-    let rows: String = page.lines().filter(|line| line.starts_with("| `")).collect();
+    let page = std::fs::read_to_string(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/reference/tables.md"
+    ))
+    .unwrap();
+    let rows: String = page
+        .lines()
+        .filter(|line| line.starts_with("| `"))
+        .collect();
     for table in known(&ONLY_SQLITE).union(&known(&ONLY_POSTGRES)) {
-        assert!(rows.contains(&format!("`{table}`")), "docs/reference/tables.md says nothing of {table}");
+        assert!(
+            rows.contains(&format!("`{table}`")),
+            "docs/reference/tables.md says nothing of {table}"
+        );
     }
 }

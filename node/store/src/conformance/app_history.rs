@@ -8,7 +8,10 @@ use muster_protocol::realtime::namespace::Retention;
 
 use super::{at, entropy};
 
-const RETENTION: Retention = Retention { messages: 3, ms: 1_000 };
+const RETENTION: Retention = Retention {
+    messages: 3,
+    ms: 1_000,
+};
 const MOST: (usize, usize) = (100, 1_000_000);
 
 fn publication(n: u8, channel: u8, key: Option<u8>) -> Publication {
@@ -27,27 +30,71 @@ fn publication(n: u8, channel: u8, key: Option<u8>) -> Publication {
 
 fn kept(n: u8, seq: u64) -> MessageStamp {
     let now = at(i64::from(n));
-    MessageStamp { id: MessageId::new(now, entropy(n)), seq, ts: now.unix_ms() }
+    MessageStamp {
+        id: MessageId::new(now, entropy(n)),
+        seq,
+        ts: now.unix_ms(),
+    }
 }
 
 pub async fn messages_are_numbered_and_the_last_are_kept(store: &dyn Store) {
-    let first = vec![publication(1, 1, None), publication(2, 2, None), publication(3, 1, None)];
-    let stored: Vec<_> = store.publish(first, 9).await.unwrap().into_iter().flatten().collect();
-    assert_eq!(stored, [Stored::New(kept(1, 1)), Stored::New(kept(2, 1)), Stored::New(kept(3, 2))]);
+    let first = vec![
+        publication(1, 1, None),
+        publication(2, 2, None),
+        publication(3, 1, None),
+    ];
+    let stored: Vec<_> = store
+        .publish(first, 9)
+        .await
+        .unwrap()
+        .into_iter()
+        .flatten()
+        .collect();
+    assert_eq!(
+        stored,
+        [
+            Stored::New(kept(1, 1)),
+            Stored::New(kept(2, 1)),
+            Stored::New(kept(3, 2))
+        ]
+    );
     for n in 4..=6 {
-        store.publish(vec![publication(n, 1, None)], 9).await.unwrap();
+        store
+            .publish(vec![publication(n, 1, None)], 9)
+            .await
+            .unwrap();
     }
-    let span = async |now| store.channel_span([1; 16], RETENTION, at(now)).await.unwrap();
+    let span = async |now| {
+        store
+            .channel_span([1; 16], RETENTION, at(now))
+            .await
+            .unwrap()
+    };
     assert_eq!(span(6).await, ChannelSpan { last: 5, kept: 3 });
-    assert_eq!(span(1_004).await, ChannelSpan { last: 5, kept: 2 }, "old ones are gone");
+    assert_eq!(
+        span(1_004).await,
+        ChannelSpan { last: 5, kept: 2 },
+        "old ones are gone"
+    );
     assert_eq!(span(9_999).await, ChannelSpan { last: 5, kept: 0 });
-    assert_eq!(store.channel_span([9; 16], RETENTION, at(6)).await, Ok(ChannelSpan::default()));
+    assert_eq!(
+        store.channel_span([9; 16], RETENTION, at(6)).await,
+        Ok(ChannelSpan::default())
+    );
     let read = async |(after, up_to), (count_max, bytes_max)| -> Vec<(u64, Json)> {
-        let read = store.channel_messages([1; 16], after, up_to, count_max, bytes_max).await.unwrap();
-        read.into_iter().map(|(kept, said)| (kept.seq, said)).collect()
+        let read = store
+            .channel_messages([1; 16], after, up_to, count_max, bytes_max)
+            .await
+            .unwrap();
+        read.into_iter()
+            .map(|(kept, said)| (kept.seq, said))
+            .collect()
     };
     let said = |n: u8| Json::of(&format!("{n} \u{0}"));
-    assert_eq!(read((0, 5), MOST).await, [(3, said(4)), (4, said(5)), (5, said(6))]);
+    assert_eq!(
+        read((0, 5), MOST).await,
+        [(3, said(4)), (4, said(5)), (5, said(6))]
+    );
     assert_eq!(read((3, 4), MOST).await, [(4, said(5))]);
     assert_eq!(read((0, 5), (2, 1_000)).await.len(), 2);
     assert_eq!(read((0, 5), (9, 0)).await, [(3, said(4))], "one at least");
@@ -56,16 +103,36 @@ pub async fn messages_are_numbered_and_the_last_are_kept(store: &dyn Store) {
 
 pub async fn a_key_publishes_once(store: &dyn Store) {
     let publish = async |publications| -> Vec<_> {
-        store.publish(publications, 9).await.unwrap().into_iter().flatten().collect()
+        store
+            .publish(publications, 9)
+            .await
+            .unwrap()
+            .into_iter()
+            .flatten()
+            .collect()
     };
-    let twice = vec![publication(1, 1, Some(7)), publication(2, 1, Some(7)), publication(3, 2, Some(7))];
+    let twice = vec![
+        publication(1, 1, Some(7)),
+        publication(2, 1, Some(7)),
+        publication(3, 2, Some(7)),
+    ];
     let stored = publish(twice).await;
-    assert_eq!(stored, [Stored::New(kept(1, 1)), Stored::Before(kept(1, 1)), Stored::New(kept(3, 1))]);
+    assert_eq!(
+        stored,
+        [
+            Stored::New(kept(1, 1)),
+            Stored::Before(kept(1, 1)),
+            Stored::New(kept(3, 1))
+        ]
+    );
     // Also when the message itself is gone.
     for n in 4..=8 {
         publish(vec![publication(n, 1, None)]).await;
     }
-    assert_eq!(publish(vec![publication(9, 1, Some(7))]).await, [Stored::Before(kept(1, 1))]);
+    assert_eq!(
+        publish(vec![publication(9, 1, Some(7))]).await,
+        [Stored::Before(kept(1, 1))]
+    );
 }
 
 pub async fn an_app_keeps_so_many_channels_until_they_are_quiet(store: &dyn Store) {
@@ -73,9 +140,16 @@ pub async fn an_app_keeps_so_many_channels_until_they_are_quiet(store: &dyn Stor
         let stored = store.publish(publications, 2).await.unwrap();
         stored.iter().map(Option::is_some).collect()
     };
-    let all = vec![publication(1, 1, Some(1)), publication(2, 2, None), publication(3, 3, None)];
+    let all = vec![
+        publication(1, 1, Some(1)),
+        publication(2, 2, None),
+        publication(3, 3, None),
+    ];
     assert_eq!(stored(all).await, [true, true, false]);
-    assert_eq!(stored(vec![publication(4, 3, None), publication(5, 1, None)]).await, [false, true]);
+    assert_eq!(
+        stored(vec![publication(4, 3, None), publication(5, 1, None)]).await,
+        [false, true]
+    );
     let day = 24 * 3_600_000;
     // The messages go when they are old, the numbers stay for another day.
     let mut dropped = 0;
@@ -83,9 +157,18 @@ pub async fn an_app_keeps_so_many_channels_until_they_are_quiet(store: &dyn Stor
         dropped += 1;
     }
     assert_eq!(dropped, 3);
-    assert_eq!(store.channel_messages([1; 16], 0, 9, 100, 1_000_000).await, Ok(Vec::new()));
-    assert_eq!(store.channel_span([1; 16], RETENTION, at(1_100)).await, Ok(ChannelSpan { last: 2, kept: 0 }));
+    assert_eq!(
+        store.channel_messages([1; 16], 0, 9, 100, 1_000_000).await,
+        Ok(Vec::new())
+    );
+    assert_eq!(
+        store.channel_span([1; 16], RETENTION, at(1_100)).await,
+        Ok(ChannelSpan { last: 2, kept: 0 })
+    );
     while store.purge_channels(at(1_100 + day), 10).await.unwrap() > 0 {}
-    assert_eq!(store.channel_span([1; 16], RETENTION, at(day)).await, Ok(ChannelSpan::default()));
+    assert_eq!(
+        store.channel_span([1; 16], RETENTION, at(day)).await,
+        Ok(ChannelSpan::default())
+    );
     assert_eq!(stored(vec![publication(6, 3, None)]).await, [true]);
 }

@@ -40,30 +40,55 @@ fn tags() -> Tags {
 }
 
 fn paid(key: &str) -> NewEvent {
-    NewEvent::sent("paid".into(), Some(Json::of(key)), Some(key), &Limits::default()).unwrap()
+    NewEvent::sent(
+        "paid".into(),
+        Some(Json::of(key)),
+        Some(key),
+        &Limits::default(),
+    )
+    .unwrap()
 }
 
 impl<'a> Orders<'a> {
     async fn new(store: &'a dyn Store) -> Self {
         store.create_user(user(1)).await.unwrap();
         let client = add_agent(store, 1, Some(user(1).id)).await;
-        let worker = Worker { agent: add_agent(store, 2, Some(user(1).id)).await.id, socket: None };
-        Self { store, client, worker }
+        let worker = Worker {
+            agent: add_agent(store, 2, Some(user(1).id)).await.id,
+            socket: None,
+        };
+        Self {
+            store,
+            client,
+            worker,
+        }
     }
 
     async fn apply(&self, n: u8, event: Event) -> BatchResult {
-        let batch =
-            Batch { now: at(1_000), claims_max: 100, events: vec![(id(n), event)], ..Batch::default() };
+        let batch = Batch {
+            now: at(1_000),
+            claims_max: 100,
+            events: vec![(id(n), event)],
+            ..Batch::default()
+        };
         let result = self.store.apply_batch(Arc::new(batch)).await.unwrap();
         assert!(result.answers[0].is_ok(), "{:?}", result.answers);
         result
     }
 
     async fn add_claimed(&self, n: u8, retry_of: Option<u8>) {
-        let builder = TaskBuilder::new(id(n), self.client.id).owned_by(self.client.owner).created_at(at(0));
-        let mut task = Task { tags: tags(), ..builder.queued(&TaskRequest::default()).unwrap() };
+        let builder = TaskBuilder::new(id(n), self.client.id)
+            .owned_by(self.client.owner)
+            .created_at(at(0));
+        let mut task = Task {
+            tags: tags(),
+            ..builder.queued(&TaskRequest::default()).unwrap()
+        };
         task.queue.as_mut().unwrap().retry_of = retry_of.map(id);
-        self.store.queue_task(Box::new(Job::new_task(Arc::new(task))), START.0).await.unwrap();
+        self.store
+            .queue_task(Box::new(Job::new_task(Arc::new(task))), START.0)
+            .await
+            .unwrap();
         self.apply(n, Event::Claim(self.worker, None)).await;
     }
 
@@ -73,17 +98,35 @@ impl<'a> Orders<'a> {
     }
 
     async fn fail(&self, n: u8) {
-        self.apply(n, Event::Call(self.worker, Some(1), Act::GiveUp(Json::empty_object()))).await;
+        self.apply(
+            n,
+            Event::Call(self.worker, Some(1), Act::GiveUp(Json::empty_object())),
+        )
+        .await;
     }
 
     async fn deliver(&self, n: u8, event: NewEvent) -> Arrival {
-        self.apply(n, Event::Deliver(Arc::new(event))).await.deliveries[0].arrival
+        self.apply(n, Event::Deliver(Arc::new(event)))
+            .await
+            .deliveries[0]
+            .arrival
     }
 
     async fn untaken(&self, n: u8) -> Vec<(u32, Vec<u8>)> {
-        let filter = EventFilter { name: Some("paid".into()), after: 0, only_untaken: true };
-        let events = self.store.task_events(id(n), TaskStatus::Failed, filter).await.unwrap();
-        events.into_iter().map(|event| (event.number, event.body)).collect()
+        let filter = EventFilter {
+            name: Some("paid".into()),
+            after: 0,
+            only_untaken: true,
+        };
+        let events = self
+            .store
+            .task_events(id(n), TaskStatus::Failed, filter)
+            .await
+            .unwrap();
+        events
+            .into_iter()
+            .map(|event| (event.number, event.body))
+            .collect()
     }
 }
 
@@ -92,7 +135,14 @@ pub async fn an_event_wakes_its_task_whichever_of_it_and_the_parking_is_first(st
     for n in 1..=12 {
         orders.add_claimed(n, None).await;
         let events = Some([("paid".to_owned(), 0)].into());
-        let parking = orders.release(n, Release { events, wake_at_first: Some(true), ..Release::default() });
+        let parking = orders.release(
+            n,
+            Release {
+                events,
+                wake_at_first: Some(true),
+                ..Release::default()
+            },
+        );
         let delivering = orders.deliver(n, paid("a"));
         match n {
             1 => {
@@ -114,31 +164,82 @@ pub async fn events_at_once_are_numbered_without_a_gap_and_once_for_each_key(sto
     let orders = Orders::new(store).await;
     orders.add_claimed(1, None).await;
     let arrivals = join_all((0..12).map(|n| orders.deliver(1, paid(&(n % 4).to_string())))).await;
-    assert_eq!(arrivals.iter().filter(|arrival| matches!(arrival, Arrival::New(_))).count(), 4);
+    assert_eq!(
+        arrivals
+            .iter()
+            .filter(|arrival| matches!(arrival, Arrival::New(_)))
+            .count(),
+        4
+    );
     for body in [Vec::new(), vec![0xFF, 0, 0xFE]] {
-        let callback = Callback { body: body.clone(), ..Callback::default() };
-        orders.deliver(1, NewEvent::callback("paid".into(), callback, &Limits::default()).unwrap()).await;
+        let callback = Callback {
+            body: body.clone(),
+            ..Callback::default()
+        };
+        orders
+            .deliver(
+                1,
+                NewEvent::callback("paid".into(), callback, &Limits::default()).unwrap(),
+            )
+            .await;
         assert_eq!(orders.untaken(1).await.pop().unwrap().1, body);
-        assert_eq!(store.event_previews(id(1), TaskStatus::Failed, 1).await.unwrap()[0].body, body);
+        assert_eq!(
+            store
+                .event_previews(id(1), TaskStatus::Failed, 1)
+                .await
+                .unwrap()[0]
+                .body,
+            body
+        );
     }
-    let all = store.task_events(id(1), TaskStatus::Failed, EventFilter::default()).await.unwrap();
-    assert_eq!(all.iter().map(|event| event.number).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6]);
+    let all = store
+        .task_events(id(1), TaskStatus::Failed, EventFilter::default())
+        .await
+        .unwrap();
+    assert_eq!(
+        all.iter().map(|event| event.number).collect::<Vec<_>>(),
+        [1, 2, 3, 4, 5, 6]
+    );
 }
 
 pub async fn urls_keys_and_events_follow_a_retry(store: &dyn Store) {
     let orders = Orders::new(store).await;
     orders.add_claimed(1, None).await;
     let secret_of = |n, name: &str, random: u8| {
-        store.callback_secret(id(n), name.into(), Secret::generate_callback([random; 32]), 1)
+        store.callback_secret(
+            id(n),
+            name.into(),
+            Secret::generate_callback([random; 32]),
+            1,
+        )
     };
     let secret = secret_of(1, "paid", 1).await.unwrap();
-    assert_eq!(secret_of(1, "shipped", 2).await, Err(StoreError::LimitReached));
+    assert_eq!(
+        secret_of(1, "shipped", 2).await,
+        Err(StoreError::LimitReached)
+    );
     orders.deliver(1, paid("a")).await;
-    let taking =
-        StepRecord { number: 1, revision: 1, kind: StepKind::Event, event: Some(1), ..StepRecord::default() };
-    let steps = Some(Arc::new(StepWrites { records: vec![taking], logs: Vec::new() }));
-    let renewal = Wait { steps, ..Wait::new(Act::Renew(Report::default())) };
-    orders.apply(1, Event::Call(orders.worker, Some(1), Act::Wait(Box::new(renewal)))).await;
+    let taking = StepRecord {
+        number: 1,
+        revision: 1,
+        kind: StepKind::Event,
+        event: Some(1),
+        ..StepRecord::default()
+    };
+    let steps = Some(Arc::new(StepWrites {
+        records: vec![taking],
+        logs: Vec::new(),
+    }));
+    let renewal = Wait {
+        steps,
+        ..Wait::new(Act::Renew(Report::default()))
+    };
+    orders
+        .apply(
+            1,
+            Event::Call(orders.worker, Some(1), Act::Wait(Box::new(renewal))),
+        )
+        .await;
     orders.fail(1).await;
     assert_eq!(orders.deliver(1, paid("b")).await, Arrival::New(2));
 
@@ -149,13 +250,27 @@ pub async fn urls_keys_and_events_follow_a_retry(store: &dyn Store) {
     orders.add_claimed(3, Some(1)).await;
     assert_eq!(
         orders.untaken(3).await,
-        [(1, br#""a""#.to_vec()), (2, br#""b""#.to_vec()), (3, br#""c""#.to_vec())]
+        [
+            (1, br#""a""#.to_vec()),
+            (2, br#""b""#.to_vec()),
+            (3, br#""c""#.to_vec())
+        ]
     );
     assert_eq!(orders.deliver(1, paid("d")).await, Arrival::ForRetry(id(3)));
     assert_eq!(orders.deliver(3, paid("a")).await, Arrival::Repeated(1));
     assert_eq!(secret_of(3, "paid", 3).await.as_ref(), Ok(&secret));
-    assert_eq!(store.callback_target(secret).await, Ok((id(3), "paid".to_owned())));
+    assert_eq!(
+        store.callback_target(secret).await,
+        Ok((id(3), "paid".to_owned()))
+    );
     let owner = orders.client.owner;
-    let recipients = Recipients { client: Some(orders.client.id), owner, tags: tags() };
-    assert_eq!(store.event_recipients(recipients, [0; 16], 10).await, Ok(vec![(id(3), owner)]));
+    let recipients = Recipients {
+        client: Some(orders.client.id),
+        owner,
+        tags: tags(),
+    };
+    assert_eq!(
+        store.event_recipients(recipients, [0; 16], 10).await,
+        Ok(vec![(id(3), owner)])
+    );
 }

@@ -41,34 +41,70 @@ fn question(n: u8, to: &str) -> Intervention {
         key: None,
     };
     let now = at(i64::from(n));
-    question.ask("agent", InterventionId::new(now, entropy(n)), now).unwrap()
+    question
+        .ask("agent", InterventionId::new(now, entropy(n)), now)
+        .unwrap()
 }
 
 pub async fn questions_are_asked_once_and_settled_once(store: &dyn Store) {
     let (one, two) = (app(store, 1).await, app(store, 2).await);
     let [first, second, third] = [question(1, "ada"), question(2, "ada"), question(3, "bob")];
-    assert_eq!(store.ask(one, first.clone(), Some([7; 32]), 2).await, Ok(first.clone()));
+    assert_eq!(
+        store.ask(one, first.clone(), Some([7; 32]), 2).await,
+        Ok(first.clone())
+    );
     assert_eq!(
         store.ask(one, second.clone(), Some([7; 32]), 2).await,
         Ok(first.clone()),
         "under the same key"
     );
-    assert_eq!(store.ask(two, second.clone(), Some([7; 32]), 2).await, Ok(second.clone()), "of another app");
-    assert_eq!(store.ask(one, third.clone(), None, 2).await, Ok(third.clone()));
-    assert_eq!(store.ask(one, question(4, "ada"), None, 2).await, Err(StoreError::LimitReached));
+    assert_eq!(
+        store.ask(two, second.clone(), Some([7; 32]), 2).await,
+        Ok(second.clone()),
+        "of another app"
+    );
+    assert_eq!(
+        store.ask(one, third.clone(), None, 2).await,
+        Ok(third.clone())
+    );
+    assert_eq!(
+        store.ask(one, question(4, "ada"), None, 2).await,
+        Err(StoreError::LimitReached)
+    );
     assert_eq!(store.intervention(one, first.id).await, Ok(first.clone()));
-    assert_eq!(store.intervention(two, first.id).await, Err(StoreError::NotFound));
+    assert_eq!(
+        store.intervention(two, first.id).await,
+        Err(StoreError::NotFound)
+    );
     let open = async |peer: Option<&str>| {
-        store.open_interventions(one, peer.map(Into::into), None, 9).await.unwrap()
+        store
+            .open_interventions(one, peer.map(Into::into), None, 9)
+            .await
+            .unwrap()
     };
     assert_eq!(open(Some("ada")).await, std::slice::from_ref(&first));
     assert_eq!(open(None).await, [first.clone(), third.clone()]);
-    assert_eq!(store.open_interventions(one, None, Some(first.id), 9).await, Ok(vec![third.clone()]));
+    assert_eq!(
+        store.open_interventions(one, None, Some(first.id), 9).await,
+        Ok(vec![third.clone()])
+    );
 
-    let answered = first.answer("ada", Json::of(&"yes"), at(5)).unwrap().unwrap();
-    assert_eq!(store.settle_intervention(two, answered.clone()).await, Err(StoreError::Conflict));
-    store.settle_intervention(one, answered.clone()).await.unwrap();
-    assert_eq!(store.settle_intervention(one, first.end(at(6))).await, Err(StoreError::Conflict));
+    let answered = first
+        .answer("ada", Json::of(&"yes"), at(5))
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        store.settle_intervention(two, answered.clone()).await,
+        Err(StoreError::Conflict)
+    );
+    store
+        .settle_intervention(one, answered.clone())
+        .await
+        .unwrap();
+    assert_eq!(
+        store.settle_intervention(one, first.end(at(6))).await,
+        Err(StoreError::Conflict)
+    );
     assert_eq!(store.intervention(one, first.id).await, Ok(answered));
     assert_eq!(open(Some("ada")).await, []);
 

@@ -33,7 +33,9 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 use muster_actors::ports::store::{Append, Store, StoreResult, Urgency};
-use muster_protocol::agents::account::{Credential, CredentialKind, Owner, Scopes, SecretHash, User};
+use muster_protocol::agents::account::{
+    Credential, CredentialKind, Owner, Scopes, SecretHash, User,
+};
 use muster_protocol::agents::agent::{Agent, Registration};
 use muster_protocol::base::ids::{AgentId, CredentialId, HiringId, MessageId, TaskId, UserId};
 use muster_protocol::base::json::Json;
@@ -60,7 +62,10 @@ type Open = Box<dyn Fn() -> LocalBoxFuture<'static, Arc<dyn Store>>>;
 
 impl Fixture {
     async fn of(open: Open) -> Self {
-        Self { store: open().await, open }
+        Self {
+            store: open().await,
+            open,
+        }
     }
 
     /// Closes the store and opens it again.
@@ -99,7 +104,14 @@ pub fn agent(n: u8, owner: Option<UserId>) -> Agent {
         r#"{{"name":"Agent {n}","did":"did:x:{n}","capabilities":["code","c{n}"],"pricing_model":"hybrid","base_price":"{n}.5","metadata":{{"n":{n}}}}}"#
     );
     let registration: Registration = serde_json::from_str(&json).unwrap();
-    registration.into_agent(AgentId::new(at(0), entropy(n)), owner, at(0), &Limits::default()).unwrap()
+    registration
+        .into_agent(
+            AgentId::new(at(0), entropy(n)),
+            owner,
+            at(0),
+            &Limits::default(),
+        )
+        .unwrap()
 }
 
 pub fn credential(n: u8, kind: CredentialKind, owner: Owner) -> Credential {
@@ -125,7 +137,10 @@ pub fn hash(n: u8) -> SecretHash {
 pub async fn add_agent(store: &dyn Store, n: u8, owner: Option<UserId>) -> Agent {
     let agent = agent(n, owner);
     let key = credential(n, CredentialKind::AgentKey, Owner::Agent(agent.id));
-    store.create_agent(agent.clone(), key, hash(n), 100).await.unwrap();
+    store
+        .create_agent(agent.clone(), key, hash(n), 100)
+        .await
+        .unwrap();
     agent
 }
 
@@ -170,13 +185,23 @@ pub fn note(n: u8, from: &Agent) -> Note {
 /// An append of these chunks, which somebody waits for; the first of all begins the task.
 pub fn append_of(task: TaskId, epoch: u64, chunks: Vec<Chunk>) -> Append {
     let begins_task = chunks[0].seq == 1;
-    Append { task, epoch, chunks, begins_task, saved: None, urgency: Urgency::Urgent, now: at(50) }
+    Append {
+        task,
+        epoch,
+        chunks,
+        begins_task,
+        saved: None,
+        urgency: Urgency::Urgent,
+        now: at(50),
+    }
 }
 
 /// Appends, and waits for what comes of it.
 pub async fn append(store: &dyn Store, append: Append) -> StoreResult<()> {
     let (reply, answer) = oneshot::channel();
-    store.append_chunks(append, Box::new(move |result| drop(reply.send(result)))).await;
+    store
+        .append_chunks(append, Box::new(move |result| drop(reply.send(result))))
+        .await;
     answer.await.expect("an answer, always")
 }
 
@@ -319,7 +344,11 @@ async fn sqlite() -> Fixture {
 
 /// Chunks are moved to their table as soon as can be.
 async fn sqlite_compacting() -> Fixture {
-    sqlite_with(Limits { store_journal_bytes_max: 0, ..Limits::default() }).await
+    sqlite_with(Limits {
+        store_journal_bytes_max: 0,
+        ..Limits::default()
+    })
+    .await
 }
 
 /// The database that each test gets a copy of: migrating takes longer than most tests.
@@ -327,7 +356,11 @@ const MIGRATED: &str = "migrated";
 
 async fn migrated_server() -> Server {
     let server = Server::start_without_fsync();
-    SqlStore::postgres(&server.database(MIGRATED), None, &Limits::default()).await.unwrap().close().await;
+    SqlStore::postgres(&server.database(MIGRATED), None, &Limits::default())
+        .await
+        .unwrap()
+        .close()
+        .await;
     server
 }
 
@@ -339,7 +372,9 @@ async fn postgres(server: &Server, database: &str) -> Fixture {
     Fixture::of(Box::new(move || {
         let url = url.clone();
         Box::pin(async move {
-            let store = SqlStore::postgres(&url, None, &Limits::default()).await.unwrap();
+            let store = SqlStore::postgres(&url, None, &Limits::default())
+                .await
+                .unwrap();
             Arc::new(store) as Arc<dyn Store>
         })
     }))
@@ -348,21 +383,35 @@ async fn postgres(server: &Server, database: &str) -> Fixture {
 
 /// The coordinator of a Citus cluster to run the tests for PostgreSQL on instead. Each test leaves a schema there.
 fn citus_url() -> Option<String> {
-    std::env::vars().find(|(name, _)| name == "TEST_CITUS_URL").map(|(_, url)| url)
+    std::env::vars()
+        .find(|(name, _)| name == "TEST_CITUS_URL")
+        .map(|(_, url)| url)
 }
 
 async fn citus(url: String, schema: String) -> Fixture {
     Fixture::of(Box::new(move || {
         let (url, schema) = (url.clone(), schema.clone());
         Box::pin(async move {
-            let settings = Settings { url: &url, schema: Some(&schema), ..Settings::default() };
+            let settings = Settings {
+                url: &url,
+                schema: Some(&schema),
+                ..Settings::default()
+            };
             distribute(&settings).await.unwrap();
-            Arc::new(SqlStore::postgres_with(&settings, &Limits::default()).await.unwrap()) as Arc<dyn Store>
+            Arc::new(
+                SqlStore::postgres_with(&settings, &Limits::default())
+                    .await
+                    .unwrap(),
+            ) as Arc<dyn Store>
         })
     }))
     .await
 }
 
 conformance_of!(each_by_itself, on_sqlite, super::sqlite);
-conformance_of!(each_by_itself, on_sqlite_compacting, super::sqlite_compacting);
+conformance_of!(
+    each_by_itself,
+    on_sqlite_compacting,
+    super::sqlite_compacting
+);
 conformance_of!(one_server_a_part, on_postgres, super::postgres);

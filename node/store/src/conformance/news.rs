@@ -10,7 +10,10 @@ use super::{add_agent, at, task, user};
 pub async fn news_is_what_was_given_or_has_ended_since(store: &dyn Store) {
     let owner = user(1);
     store.create_user(owner.clone()).await.unwrap();
-    let (client, provider) = (add_agent(store, 1, Some(owner.id)).await, add_agent(store, 2, None).await);
+    let (client, provider) = (
+        add_agent(store, 1, Some(owner.id)).await,
+        add_agent(store, 2, None).await,
+    );
     let tasks: Vec<Task> = (1..=5).map(|n| task(n * 10, &client, &provider)).collect();
     for task in &tasks {
         store.create_task(task.clone(), None).await.unwrap();
@@ -20,63 +23,131 @@ pub async fn news_is_what_was_given_or_has_ended_since(store: &dyn Store) {
         async move {
             let epoch = store.claim_stream(id, 0, 0).await.unwrap().epoch;
             store
-                .finish_task(Finish { task: id, epoch, ending, by, last_seq: 0, now: at(ms) })
+                .finish_task(Finish {
+                    task: id,
+                    epoch,
+                    ending,
+                    by,
+                    last_seq: 0,
+                    now: at(ms),
+                })
                 .await
                 .unwrap();
         }
     };
     finish(0, Ending::cancelled(None), Some(client.id), 100).await;
-    finish(1, Ending::completed(muster_protocol::base::json::Json::null()), Some(provider.id), 200).await;
+    finish(
+        1,
+        Ending::completed(muster_protocol::base::json::Json::null()),
+        Some(provider.id),
+        200,
+    )
+    .await;
     let news = |reader, until, limit| async move {
-        let (heard, found) = store.task_news(reader, at(until), at(0), limit).await.unwrap();
-        let mut found: Vec<_> = found.into_iter().map(|news| (news.notice, news.ended_by)).collect();
+        let (heard, found) = store
+            .task_news(reader, at(until), at(0), limit)
+            .await
+            .unwrap();
+        let mut found: Vec<_> = found
+            .into_iter()
+            .map(|news| (news.notice, news.ended_by))
+            .collect();
         found.sort_unstable_by_key(|(notice, _)| (notice.task, notice.change.to_parts()));
         (heard, found)
     };
-    let given = |n: usize| Notice { task: tasks[n].id, change: Change::Given(tasks[n].created_at) };
-    let ended = |n: usize| Notice { task: tasks[n].id, change: Change::Ended };
-    let (worker, asker, hirer) = (Owner::Agent(provider.id), Owner::Agent(client.id), Owner::User(owner.id));
+    let given = |n: usize| Notice {
+        task: tasks[n].id,
+        change: Change::Given(tasks[n].created_at),
+    };
+    let ended = |n: usize| Notice {
+        task: tasks[n].id,
+        change: Change::Ended,
+    };
+    let (worker, asker, hirer) = (
+        Owner::Agent(provider.id),
+        Owner::Agent(client.id),
+        Owner::User(owner.id),
+    );
     let of = |found: &[(Notice, _)]| found.iter().map(|(notice, _)| *notice).collect::<Vec<_>>();
     assert_eq!(
         of(&news(worker, 30, 9).await.1),
         [ended(0), given(3), given(4)],
         "what waits, and what was withdrawn"
     );
-    assert_eq!(of(&news(worker, 10, 1).await.1), [ended(0), given(4)], "the newest");
+    assert_eq!(
+        of(&news(worker, 10, 1).await.1),
+        [ended(0), given(4)],
+        "the newest"
+    );
     let all_ended = [(ended(0), Some(client.id)), (ended(1), Some(provider.id))];
     assert_eq!(news(asker, 0, 9).await, (None, all_ended.to_vec()));
-    assert_eq!(of(&news(hirer, 40, 9).await.1), [ended(0), ended(1), given(4)]);
-    assert_eq!(of(&news(hirer, 0, 1).await.1), [ended(1), given(4)], "the newest of each sort");
+    assert_eq!(
+        of(&news(hirer, 40, 9).await.1),
+        [ended(0), ended(1), given(4)]
+    );
+    assert_eq!(
+        of(&news(hirer, 0, 1).await.1),
+        [ended(1), given(4)],
+        "the newest of each sort"
+    );
 
     let other = add_agent(store, 3, None).await;
     let task = tasks[4].id;
     let reassign = |provider, ms| async move {
         let epoch = store.claim_stream(task, 0, 0).await.unwrap().epoch;
-        let reassign = Reassign { task, epoch, provider, by: client.id, now: at(ms) };
+        let reassign = Reassign {
+            task,
+            epoch,
+            provider,
+            by: client.id,
+            now: at(ms),
+        };
         store.reassign_task(reassign).await.unwrap();
     };
     reassign(other.id, 210).await;
     let (_, taken) = store.task_news(worker, at(205), at(0), 9).await.unwrap();
     let change = Change::Taken(at(210));
-    assert_eq!(taken.iter().map(|news| news.notice.change).collect::<Vec<_>>(), [change]);
+    assert_eq!(
+        taken
+            .iter()
+            .map(|news| news.notice.change)
+            .collect::<Vec<_>>(),
+        [change]
+    );
     assert_eq!(taken[0].given_at, Some(tasks[4].created_at));
     reassign(provider.id, 220).await;
-    let back = [change, Change::Given(at(220))].map(|change| Notice { task: tasks[4].id, change });
+    let back = [change, Change::Given(at(220))].map(|change| Notice {
+        task: tasks[4].id,
+        change,
+    });
     assert_eq!(of(&news(worker, 205, 9).await.1), [back[1], back[0]]);
 
     let mut heard = NoticeCursor::until(at(100));
     heard.note(ended(1), at(210));
     store
-        .note_news_heard("a", vec![(asker, heard.clone()), (worker, NoticeCursor::until(at(1)))])
+        .note_news_heard(
+            "a",
+            vec![(asker, heard.clone()), (worker, NoticeCursor::until(at(1)))],
+        )
         .await
         .unwrap();
-    store.note_news_heard("b", vec![(asker, NoticeCursor::until(at(50)))]).await.unwrap();
+    store
+        .note_news_heard("b", vec![(asker, NoticeCursor::until(at(50)))])
+        .await
+        .unwrap();
     let (known, found) = news(asker, 0, 9).await;
-    assert_eq!(of(&found), [ended(1)], "since that, whatever is said of who is new");
+    assert_eq!(
+        of(&found),
+        [ended(1)],
+        "since that, whatever is said of who is new"
+    );
     let known = known.unwrap();
     assert_eq!(known.all_until(), at(100));
     assert!(!known.is_news(ended(1), at(200)));
-    store.note_news_heard("b", vec![(asker, NoticeCursor::until(at(300)))]).await.unwrap();
+    store
+        .note_news_heard("b", vec![(asker, NoticeCursor::until(at(300)))])
+        .await
+        .unwrap();
     assert_eq!(news(asker, 0, 9).await.1, []);
     let (_, none) = store.task_news(worker, at(0), at(1_000), 9).await.unwrap();
     assert!(none.is_empty(), "what is too old is told to nobody");

@@ -14,9 +14,13 @@ use crate::logs::segments::KEYED_SEQ_MAX;
 /// A token whose key does not count up, or now and then a chunk that is too large to be packed.
 fn chunk(seq: u64) -> Chunk {
     let content = "é".repeat(if seq % 701 < 2 { 2_000 } else { 3 });
-    let idempotency_key =
-        (!seq.is_multiple_of(5)).then(|| format!("{:x}", seq.wrapping_mul(0x9e37_79b9_7f4a_7c15)).into());
-    Chunk { seq, body: Json::of(&(seq, content)), idempotency_key }
+    let idempotency_key = (!seq.is_multiple_of(5))
+        .then(|| format!("{:x}", seq.wrapping_mul(0x9e37_79b9_7f4a_7c15)).into());
+    Chunk {
+        seq,
+        body: Json::of(&(seq, content)),
+        idempotency_key,
+    }
 }
 
 fn chunks(seqs: RangeInclusive<u64>) -> Vec<Chunk> {
@@ -28,7 +32,12 @@ async fn check_reads(store: &dyn Store, id: TaskId, first: u64, last: u64) {
         let mut all: Vec<Chunk> = Vec::new();
         while all.last().is_none_or(|chunk| chunk.seq < last) {
             let page = store
-                .read_chunks(id, all.last().map_or(0, |chunk| chunk.seq), u64::MAX, bytes_max)
+                .read_chunks(
+                    id,
+                    all.last().map_or(0, |chunk| chunk.seq),
+                    u64::MAX,
+                    bytes_max,
+                )
                 .await
                 .unwrap();
             assert!((1..=bytes_max).contains(&page.iter().map(Chunk::weight).sum()));
@@ -41,8 +50,18 @@ async fn check_reads(store: &dyn Store, id: TaskId, first: u64, last: u64) {
         Ok(chunks(last - 89..=last - 2))
     );
     let head = store.stream_head(id, 150, usize::MAX).await.unwrap();
-    assert_eq!((head.first_seq, head.last_seq, head.newest), (first, last, chunks(last - 149..=last)));
-    assert_eq!(store.stream_head(id, 150, chunk(last).weight()).await.unwrap().newest, [chunk(last)]);
+    assert_eq!(
+        (head.first_seq, head.last_seq, head.newest),
+        (first, last, chunks(last - 149..=last))
+    );
+    assert_eq!(
+        store
+            .stream_head(id, 150, chunk(last).weight())
+            .await
+            .unwrap()
+            .newest,
+        [chunk(last)]
+    );
 }
 
 async fn check_keys(store: &dyn Store, id: TaskId, epoch: u64, last: u64, seqs: &[u64]) {
@@ -52,8 +71,15 @@ async fn check_keys(store: &dyn Store, id: TaskId, epoch: u64, last: u64, seqs: 
             store.seqs_of_keys(id, &["none".into(), key.clone()]).await,
             Ok(vec![(key.clone(), *seq)])
         );
-        let again = Chunk { idempotency_key: Some(key), ..chunk(last + 1) };
-        assert_eq!(append(store, append_of(id, epoch, vec![again])).await, Err(StoreError::Fenced), "{seq}");
+        let again = Chunk {
+            idempotency_key: Some(key),
+            ..chunk(last + 1)
+        };
+        assert_eq!(
+            append(store, append_of(id, epoch, vec![again])).await,
+            Err(StoreError::Fenced),
+            "{seq}"
+        );
     }
 }
 
@@ -62,14 +88,19 @@ pub async fn a_long_stream_reads_the_same_at_every_stage(store: &dyn Store) {
     let mut last = 0;
     for _ in 0..3 {
         for count in [1, 1, 1, 40, 3, 700, 1, 9, 2, 2] {
-            append(store, append_of(id, epoch, chunks(last + 1..=last + count))).await.unwrap();
+            append(store, append_of(id, epoch, chunks(last + 1..=last + count)))
+                .await
+                .unwrap();
             last += count;
         }
         check_reads(store, id, 1, last).await;
         check_keys(store, id, epoch, last, &[21, last - 1, 1, 701]).await;
         epoch = claim(store, id).await;
     }
-    store.finish_task(cancel(id, epoch, last, 60)).await.unwrap();
+    store
+        .finish_task(cancel(id, epoch, last, 60))
+        .await
+        .unwrap();
     check_reads(store, id, 1, last).await;
     assert_eq!(store.purge_streams(at(61), 1_000).await, Ok(1_000));
     check_reads(store, id, 1_001, last).await;
@@ -77,15 +108,29 @@ pub async fn a_long_stream_reads_the_same_at_every_stage(store: &dyn Store) {
 
 pub async fn keys_are_found_beyond_those_that_are_packed(store: &dyn Store) {
     let (id, epoch) = owned_task(store).await;
-    let without_keys =
-        (1..=KEYED_SEQ_MAX - 40).map(|seq| Chunk { seq, body: Json::null(), idempotency_key: None });
+    let without_keys = (1..=KEYED_SEQ_MAX - 40).map(|seq| Chunk {
+        seq,
+        body: Json::null(),
+        idempotency_key: None,
+    });
     for some in without_keys.collect::<Vec<_>>().chunks(2_000) {
-        append(store, append_of(id, epoch, some.to_vec())).await.unwrap();
+        append(store, append_of(id, epoch, some.to_vec()))
+            .await
+            .unwrap();
     }
     let last = KEYED_SEQ_MAX + 40;
     for some in chunks(last - 79..=last).chunks(16) {
-        append(store, append_of(id, epoch, some.to_vec())).await.unwrap();
+        append(store, append_of(id, epoch, some.to_vec()))
+            .await
+            .unwrap();
     }
     let epoch = claim(store, id).await;
-    check_keys(store, id, epoch, last, &[KEYED_SEQ_MAX - 20, KEYED_SEQ_MAX, KEYED_SEQ_MAX + 1, last]).await;
+    check_keys(
+        store,
+        id,
+        epoch,
+        last,
+        &[KEYED_SEQ_MAX - 20, KEYED_SEQ_MAX, KEYED_SEQ_MAX + 1, last],
+    )
+    .await;
 }

@@ -36,7 +36,11 @@ fn id(n: u8) -> TaskId {
 }
 
 fn empty() -> Batch {
-    Batch { now: at(1_000), claims_max: 1_000, ..Batch::default() }
+    Batch {
+        now: at(1_000),
+        claims_max: 1_000,
+        ..Batch::default()
+    }
 }
 
 fn assigned(result: &BatchResult) -> Vec<TaskId> {
@@ -49,19 +53,40 @@ impl<'a> Queue<'a> {
         store.create_user(user(1)).await.unwrap();
         let client = add_agent(store, 1, Some(owner)).await;
         let provider = add_agent(store, 2, Some(owner)).await;
-        Self { store, client, provider, lane: QueueAudience::Owner(owner).lane("code") }
+        Self {
+            store,
+            client,
+            provider,
+            lane: QueueAudience::Owner(owner).lane("code"),
+        }
     }
 
     fn job(&self, n: u8, priority: &str) -> Job {
-        let builder =
-            TaskBuilder::new(id(n), self.client.id).owned_by(self.client.owner).created_at(at(n.into()));
-        let terms = TaskRequest { priority: Some(Json::of(&priority)), ..TaskRequest::default() };
-        let task = Task { input: Json::of(&n), ..builder.queued(&terms).unwrap() };
-        Job { last_seq: Some(0), ..Job::new_task(Arc::new(task)) }
+        let builder = TaskBuilder::new(id(n), self.client.id)
+            .owned_by(self.client.owner)
+            .created_at(at(n.into()));
+        let terms = TaskRequest {
+            priority: Some(Json::of(&priority)),
+            ..TaskRequest::default()
+        };
+        let task = Task {
+            input: Json::of(&n),
+            ..builder.queued(&terms).unwrap()
+        };
+        Job {
+            last_seq: Some(0),
+            ..Job::new_task(Arc::new(task))
+        }
     }
 
     fn worker(&self) -> Worker {
-        Worker { agent: self.provider.id, socket: Some(Socket { holder: HOLDER, id: SOCKET }) }
+        Worker {
+            agent: self.provider.id,
+            socket: Some(Socket {
+                holder: HOLDER,
+                id: SOCKET,
+            }),
+        }
     }
 
     fn with_slots(&self, free: usize) -> Batch {
@@ -72,7 +97,10 @@ impl<'a> Queue<'a> {
             free,
             load: Load::default(),
         };
-        Batch { workers: [(SOCKET, worker)].into(), ..empty() }
+        Batch {
+            workers: [(SOCKET, worker)].into(),
+            ..empty()
+        }
     }
 
     async fn apply(&self, batch: Batch) -> BatchResult {
@@ -82,27 +110,59 @@ impl<'a> Queue<'a> {
     /// Adds the tasks 1 to `count` while the worker has so many free slots.
     async fn submit(&self, count: u8, free: usize) -> BatchResult {
         let new_jobs = (1..=count).map(|n| self.job(n, "normal")).collect();
-        let heartbeat = Some(Heartbeat { holder: HOLDER, node: "a".into() });
+        let heartbeat = Some(Heartbeat {
+            holder: HOLDER,
+            node: "a".into(),
+        });
         let idle = [(self.lane, vec![SOCKET])].into();
-        self.apply(Batch { new_jobs, idle, heartbeat, ..self.with_slots(free) }).await
+        self.apply(Batch {
+            new_jobs,
+            idle,
+            heartbeat,
+            ..self.with_slots(free)
+        })
+        .await
     }
 
     async fn scan(&self, lane: Lane, free: usize) -> BatchResult {
-        let scans = vec![Scan { lane, from: START, workers: vec![SOCKET], spare: 1 }];
-        self.apply(Batch { scans, ..self.with_slots(free) }).await
+        let scans = vec![Scan {
+            lane,
+            from: START,
+            workers: vec![SOCKET],
+            spare: 1,
+        }];
+        self.apply(Batch {
+            scans,
+            ..self.with_slots(free)
+        })
+        .await
     }
 
     async fn act(&self, n: u8, act: Act) -> BatchResult {
-        self.apply(Batch { events: vec![(id(n), Event::Call(self.worker(), Some(1), act))], ..empty() }).await
+        self.apply(Batch {
+            events: vec![(id(n), Event::Call(self.worker(), Some(1), act))],
+            ..empty()
+        })
+        .await
     }
 
     async fn timeline(&self, n: u8) -> Vec<String> {
-        self.store.timeline(id(n)).await.unwrap().into_iter().map(|entry| entry.event).collect()
+        self.store
+            .timeline(id(n))
+            .await
+            .unwrap()
+            .into_iter()
+            .map(|entry| entry.event)
+            .collect()
     }
 }
 
 fn chunk(seq: u64) -> Vec<Chunk> {
-    vec![Chunk { seq, body: Json::of(&"x"), idempotency_key: None }]
+    vec![Chunk {
+        seq,
+        body: Json::of(&"x"),
+        idempotency_key: None,
+    }]
 }
 
 pub async fn a_task_that_finds_a_worker_is_stored_claimed(store: &dyn Store) {
@@ -114,9 +174,20 @@ pub async fn a_task_that_finds_a_worker_is_stored_claimed(store: &dyn Store) {
     assert_eq!(result.jobs[&id(1)].task(), Some(&claimed));
     assert_eq!(queue.timeline(1).await, ["task_created", "task_claimed"]);
     assert_eq!(queue.timeline(2).await, ["task_created"]);
-    assert_eq!(store.count_waiting(queue.lane, result.queued[&queue.lane]).await, Ok(1));
-    let orphans = store.orphans(HOLDER + 1, at(2_000), "b".into(), 10).await.unwrap();
-    assert_eq!(orphans.iter().map(|orphan| orphan.task).collect::<Vec<_>>(), [id(1)]);
+    assert_eq!(
+        store
+            .count_waiting(queue.lane, result.queued[&queue.lane])
+            .await,
+        Ok(1)
+    );
+    let orphans = store
+        .orphans(HOLDER + 1, at(2_000), "b".into(), 10)
+        .await
+        .unwrap();
+    assert_eq!(
+        orphans.iter().map(|orphan| orphan.task).collect::<Vec<_>>(),
+        [id(1)]
+    );
 }
 
 pub async fn a_stream_stored_with_its_task_is_fenced_and_purged_like_any(store: &dyn Store) {
@@ -125,22 +196,46 @@ pub async fn a_stream_stored_with_its_task_is_fenced_and_purged_like_any(store: 
     append(store, append_of(id(1), 0, chunk(1))).await.unwrap();
     let ended = queue.act(1, Act::Complete(Json::null())).await;
     assert_eq!(ended.jobs[&id(1)].last_seq, Some(1));
-    assert_eq!(append(store, append_of(id(1), 0, chunk(2))).await, Err(StoreError::Fenced));
+    assert_eq!(
+        append(store, append_of(id(1), 0, chunk(2))).await,
+        Err(StoreError::Fenced)
+    );
     store.claim_stream(id(2), 0, 0).await.unwrap();
-    assert_eq!(append(store, append_of(id(2), 0, chunk(1))).await, Err(StoreError::Fenced));
+    assert_eq!(
+        append(store, append_of(id(2), 0, chunk(1))).await,
+        Err(StoreError::Fenced)
+    );
     queue.act(3, Act::Complete(Json::null())).await;
     assert_eq!(store.purge_streams(at(9_000), 10).await, Ok(1));
-    assert_eq!(store.purge_streams(at(9_000), 10).await, Ok(0), "an empty stream needs no purge");
+    assert_eq!(
+        store.purge_streams(at(9_000), 10).await,
+        Ok(0),
+        "an empty stream needs no purge"
+    );
 }
 
 pub async fn priority_orders_tasks_within_and_across_batches(store: &dyn Store) {
     let queue = Queue::new(store).await;
-    for new in [[(1, "idle"), (2, "normal"), (3, "normal")], [(4, "normal"), (5, "urgent"), (6, "urgent")]] {
+    for new in [
+        [(1, "idle"), (2, "normal"), (3, "normal")],
+        [(4, "normal"), (5, "urgent"), (6, "urgent")],
+    ] {
         let new_jobs = new.map(|(n, priority)| queue.job(n, priority)).into();
-        queue.apply(Batch { new_jobs, ..empty() }).await;
+        queue
+            .apply(Batch {
+                new_jobs,
+                ..empty()
+            })
+            .await;
     }
-    store.queue_task(Box::new(queue.job(7, "urgent")), START.0).await.unwrap();
-    assert_eq!(assigned(&queue.scan(queue.lane, 10).await), [5, 6, 7, 2, 3, 4, 1].map(id));
+    store
+        .queue_task(Box::new(queue.job(7, "urgent")), START.0)
+        .await
+        .unwrap();
+    assert_eq!(
+        assigned(&queue.scan(queue.lane, 10).await),
+        [5, 6, 7, 2, 3, 4, 1].map(id)
+    );
 }
 
 pub async fn batches_at_once_claim_each_task_once(store: &dyn Store) {
@@ -162,8 +257,18 @@ pub async fn ends_at_once_are_each_counted_once(store: &dyn Store) {
         let results = join_all(twice.map(|n| queue.act(n, Act::Complete(Json::null())))).await;
         assert!(results.iter().all(|result| result.answers == [Ok(1)]));
     }
-    assert_eq!(store.agent(queue.provider.id).await.unwrap().tasks_completed, 100);
-    assert_eq!(queue.timeline(50).await, ["task_created", "task_claimed", "task_completed"]);
+    assert_eq!(
+        store
+            .agent(queue.provider.id)
+            .await
+            .unwrap()
+            .tasks_completed,
+        100
+    );
+    assert_eq!(
+        queue.timeline(50).await,
+        ["task_created", "task_claimed", "task_completed"]
+    );
     assert_eq!(store.count_open(*user(1).id.as_bytes()).await, Ok(0));
 }
 
@@ -171,18 +276,40 @@ pub async fn an_input_is_read_only_for_a_task_that_changes(store: &dyn Store) {
     let queue = Queue::new(store).await;
     queue.submit(1, 0).await;
     let input = |result: BatchResult| {
-        result.jobs[&id(1)].task().filter(|task| !task.input_omitted).map(|task| task.input.clone())
+        result.jobs[&id(1)]
+            .task()
+            .filter(|task| !task.input_omitted)
+            .map(|task| task.input.clone())
     };
-    let tick = |now| queue.apply(Batch { now, events: vec![(id(1), Event::Tick)], ..empty() });
+    let tick = |now| {
+        queue.apply(Batch {
+            now,
+            events: vec![(id(1), Event::Tick)],
+            ..empty()
+        })
+    };
     assert_eq!(input(queue.scan(queue.lane, 1).await), Some(Json::of(&1)));
     assert_eq!(input(tick(at(2_000)).await), None);
-    assert_eq!(input(tick(at(8 * 86_400_000)).await), Some(Json::of(&1)), "its deadline has passed");
+    assert_eq!(
+        input(tick(at(8 * 86_400_000)).await),
+        Some(Json::of(&1)),
+        "its deadline has passed"
+    );
 }
 
 pub async fn a_pool_claims_its_providers_direct_tasks(store: &dyn Store) {
     let queue = Queue::new(store).await;
-    store.create_task(task(1, &queue.client, &queue.provider), None).await.unwrap();
-    assert_eq!(assigned(&queue.scan(*queue.provider.id.as_bytes(), 1).await), [id(1)]);
+    store
+        .create_task(task(1, &queue.client, &queue.provider), None)
+        .await
+        .unwrap();
+    assert_eq!(
+        assigned(&queue.scan(*queue.provider.id.as_bytes(), 1).await),
+        [id(1)]
+    );
     queue.act(1, Act::Complete(Json::null())).await;
-    assert_eq!(queue.timeline(1).await, ["task_created", "task_started", "task_completed"]);
+    assert_eq!(
+        queue.timeline(1).await,
+        ["task_created", "task_started", "task_completed"]
+    );
 }

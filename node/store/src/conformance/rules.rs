@@ -44,7 +44,9 @@ struct World {
 }
 
 fn starts_max(rule: &Rule, value: Option<&str>) -> Option<usize> {
-    rule.amounts_for(value).get(TASKS).map(|micros| (micros / ONE) as usize)
+    rule.amounts_for(value)
+        .get(TASKS)
+        .map(|micros| (micros / ONE) as usize)
 }
 
 fn task_of(job: &Job) -> &Task {
@@ -54,48 +56,106 @@ fn task_of(job: &Job) -> &Task {
 /// The value of the rule's tag, if the rule matches.
 fn value_for(rule: &Rule, job: &Job) -> Option<Option<String>> {
     let task = task_of(job);
-    let value = rule.per.as_ref().and_then(|per| task.tag(per)).map(Into::into);
-    rule.wanted.iter().all(|wanted| task.has_tags(wanted)).then_some(value)
+    let value = rule
+        .per
+        .as_ref()
+        .and_then(|per| task.tag(per))
+        .map(Into::into);
+    rule.wanted
+        .iter()
+        .all(|wanted| task.has_tags(wanted))
+        .then_some(value)
 }
 
 impl World {
     fn below(&mut self, end: usize) -> usize {
-        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        self.random = self
+            .random
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1);
         (self.random >> 33) as usize % end
     }
 
     fn new_job(&mut self) -> Job {
-        let id = TaskId::new(self.now, u128::from(self.random).to_le_bytes()[..10].try_into().unwrap());
-        let builder = TaskBuilder::new(id, self.client.id).owned_by(Some(self.owner)).created_at(self.now);
+        let id = TaskId::new(
+            self.now,
+            u128::from(self.random).to_le_bytes()[..10]
+                .try_into()
+                .unwrap(),
+        );
+        let builder = TaskBuilder::new(id, self.client.id)
+            .owned_by(Some(self.owner))
+            .created_at(self.now);
         let task = Task {
             capability: CAPABILITIES[self.below(2)].into(),
-            tags: [("org".to_owned(), self.below(3).to_string())].into_iter().take(self.below(8)).collect(),
-            ..builder.queued(&TaskRequest { tries_max: Some(20), ..TaskRequest::default() }).unwrap()
+            tags: [("org".to_owned(), self.below(3).to_string())]
+                .into_iter()
+                .take(self.below(8))
+                .collect(),
+            ..builder
+                .queued(&TaskRequest {
+                    tries_max: Some(20),
+                    ..TaskRequest::default()
+                })
+                .unwrap()
         };
-        Job { last_seq: Some(0), ..Job::new_task(Arc::new(task)) }
+        Job {
+            last_seq: Some(0),
+            ..Job::new_task(Arc::new(task))
+        }
     }
 
     fn random_event(&mut self, job: &Job) -> Option<Event> {
-        let call = |act| Event::Call(Worker { socket: None, ..self.worker }, Some(job.work.attempt), act);
-        let sleep = Wait { sleep_ms: Some(700), ..Wait::new(Act::Release { delay_ms: None, message: None }) };
+        let call = |act| {
+            Event::Call(
+                Worker {
+                    socket: None,
+                    ..self.worker
+                },
+                Some(job.work.attempt),
+                act,
+            )
+        };
+        let sleep = Wait {
+            sleep_ms: Some(700),
+            ..Wait::new(Act::Release {
+                delay_ms: None,
+                message: None,
+            })
+        };
         let of_claim = [
             Act::Complete(Json::null()),
             Act::Complete(Json::null()),
-            Act::Fail { error: Json::of("failed"), retry: None, retry_in_ms: Some(0) },
+            Act::Fail {
+                error: Json::of("failed"),
+                retry: None,
+                retry_in_ms: Some(0),
+            },
             Act::Wait(Box::new(sleep)),
             Act::Renew(Report::default()),
         ];
         let mut events = Vec::from(of_claim.map(call));
-        events.extend([Event::Claim(self.worker, None), Event::End(Ending::cancelled(None), None)]);
+        events.extend([
+            Event::Claim(self.worker, None),
+            Event::End(Ending::cancelled(None), None),
+        ]);
         // The worker of an expired claim may come back.
-        let (first, chance) = if job.work.claim.is_some() { (0, 12) } else { (5, 60) };
+        let (first, chance) = if job.work.claim.is_some() {
+            (0, 12)
+        } else {
+            (5, 60)
+        };
         events.into_iter().nth(first + self.below(chance))
     }
 
     async fn change_rule(&mut self) {
         let name = ["each", "fleet", "rate"][self.below(3)];
-        let wanted =
-            [json!({}), json!({ "capability": "code" }), json!({ "org": "1" })][self.below(3)].clone();
+        let wanted = [
+            json!({}),
+            json!({ "capability": "code" }),
+            json!({ "org": "1" }),
+        ][self.below(3)]
+        .clone();
         let most = self.below(4);
         let rule = match name {
             "each" => {
@@ -107,14 +167,23 @@ impl World {
             }
         };
         let rule = Some(Json::of(&rule).parse::<Rule>().unwrap()).filter(|_| self.below(5) > 0);
-        self.fixture.store.change_rule(self.owner, name.into(), rule.clone(), self.now).await.unwrap();
+        self.fixture
+            .store
+            .change_rule(self.owner, name.into(), rule.clone(), self.now)
+            .await
+            .unwrap();
         self.rules.remove(name);
         self.rules.extend(rule.map(|rule| (name.into(), rule)));
     }
 
     /// Applies a batch as a node would: with the ticks that are due, and a scan of each lane. Returns whether it has
     /// changed a task.
-    async fn apply(&mut self, mut events: Vec<(TaskId, Event)>, new_jobs: Vec<Job>, free: usize) -> bool {
+    async fn apply(
+        &mut self,
+        mut events: Vec<(TaskId, Event)>,
+        new_jobs: Vec<Job>,
+        free: usize,
+    ) -> bool {
         let due = self.fixture.store.work_due(self.now, 500).await.unwrap();
         events.extend(due.jobs.iter().map(|(id, _)| (*id, Event::Tick)));
         let worker = FreeWorker {
@@ -124,18 +193,31 @@ impl World {
             free,
             load: Load::default(),
         };
-        let lanes = CAPABILITIES.map(|capability| QueueAudience::Owner(self.owner).lane(capability));
+        let lanes =
+            CAPABILITIES.map(|capability| QueueAudience::Owner(self.owner).lane(capability));
         let batch = Batch {
             now: self.now,
             claims_max: 1_000,
             events,
             new_jobs,
             has_due_allowances: due.allowance_at.is_some(),
-            scans: lanes.map(|lane| Scan { lane, from: START, workers: vec![1], spare: 20 }).into(),
+            scans: lanes
+                .map(|lane| Scan {
+                    lane,
+                    from: START,
+                    workers: vec![1],
+                    spare: 20,
+                })
+                .into(),
             workers: [(1, worker)].into(),
             ..Batch::default()
         };
-        let result = self.fixture.store.apply_batch(Arc::new(batch)).await.unwrap();
+        let result = self
+            .fixture
+            .store
+            .apply_batch(Arc::new(batch))
+            .await
+            .unwrap();
         let before = self.jobs.clone();
         self.jobs.extend(result.jobs.clone());
         for job in result.jobs.values() {
@@ -147,28 +229,51 @@ impl World {
     }
 
     fn running(&self, rule: &Rule, value: &Option<String>) -> usize {
-        let claimed = self.jobs.values().filter(|job| job.work.phase == Phase::Claimed);
-        claimed.filter(|job| value_for(rule, job).as_ref() == Some(value)).count()
+        let claimed = self
+            .jobs
+            .values()
+            .filter(|job| job.work.phase == Phase::Claimed);
+        claimed
+            .filter(|job| value_for(rule, job).as_ref() == Some(value))
+            .count()
     }
 
     fn started(&self, name: &str, value: &Option<String>, within_ms: i64) -> usize {
-        let starts = self.starts.get(&(name.into(), value.clone())).into_iter().flatten();
-        starts.filter(|at| self.now.ms_since(**at) < within_ms).count()
+        let starts = self
+            .starts
+            .get(&(name.into(), value.clone()))
+            .into_iter()
+            .flatten();
+        starts
+            .filter(|at| self.now.ms_since(**at) < within_ms)
+            .count()
     }
 
     /// No claim has begun beyond a rule.
     fn check_claim(&mut self, before: Option<&Job>, job: &Job) {
         let is_start = job.work.attempt > 0 && before.is_none_or(|before| before.work.attempt == 0);
-        let is_new =
-            job.work.phase == Phase::Claimed && before.is_none_or(|job| job.work.phase != Phase::Claimed);
+        let is_new = job.work.phase == Phase::Claimed
+            && before.is_none_or(|job| job.work.phase != Phase::Claimed);
         for (name, rule) in &self.rules {
-            let Some(value) = value_for(rule, job) else { continue };
+            let Some(value) = value_for(rule, job) else {
+                continue;
+            };
             if let Some(most) = rule.running_for(value.as_deref()).filter(|_| is_new) {
-                assert!(self.running(rule, &value) <= most as usize, "{name} is exceeded by {:?}", job.id);
+                assert!(
+                    self.running(rule, &value) <= most as usize,
+                    "{name} is exceeded by {:?}",
+                    job.id
+                );
             }
             if let Some(most) = starts_max(rule, value.as_deref()).filter(|_| is_start) {
-                self.starts.entry((name.clone(), value.clone())).or_default().push(self.now);
-                assert!(self.started(name, &value, WINDOW_MS) <= most, "{name} is exceeded");
+                self.starts
+                    .entry((name.clone(), value.clone()))
+                    .or_default()
+                    .push(self.now);
+                assert!(
+                    self.started(name, &value, WINDOW_MS) <= most,
+                    "{name} is exceeded"
+                );
             }
         }
     }
@@ -176,10 +281,22 @@ impl World {
     /// Each rule counts the claims that are alive, and no others.
     async fn check_counts(&self) {
         for (name, rule) in self.rules.iter().filter(|(_, rule)| rule.limits_running()) {
-            let view = self.fixture.store.rule_view(self.owner, (name.clone(), rule.clone()), None, self.now);
-            let claimed = self.jobs.values().filter(|job| job.work.phase == Phase::Claimed);
+            let view = self.fixture.store.rule_view(
+                self.owner,
+                (name.clone(), rule.clone()),
+                None,
+                self.now,
+            );
+            let claimed = self
+                .jobs
+                .values()
+                .filter(|job| job.work.phase == Phase::Claimed);
             let alive = claimed.filter(|job| value_for(rule, job).is_some()).count();
-            assert_eq!(view.await.unwrap().in_use.running, Some(alive as u64), "{name}");
+            assert_eq!(
+                view.await.unwrap().in_use.running,
+                Some(alive as u64),
+                "{name}"
+            );
         }
     }
 
@@ -193,14 +310,21 @@ impl World {
         }
         for job in self.jobs.values().filter(|job| job.is_limited()) {
             let is_full = |(name, rule): (&String, &Rule)| {
-                let Some(value) = value_for(rule, job) else { return false };
+                let Some(value) = value_for(rule, job) else {
+                    return false;
+                };
                 let started = self.started(name, &value, WINDOW_MS + WINDOW_MS / 100);
                 rule.running_for(value.as_deref())
                     .is_some_and(|most| self.running(rule, &value) >= most as usize)
                     || job.work.attempt == 0
                         && starts_max(rule, value.as_deref()).is_some_and(|most| started >= most)
             };
-            assert!(self.rules.iter().any(is_full), "{:?} fits, and waits: {:?}", task_of(job), self.rules);
+            assert!(
+                self.rules.iter().any(is_full),
+                "{:?} fits, and waits: {:?}",
+                task_of(job),
+                self.rules
+            );
         }
     }
 
@@ -210,8 +334,16 @@ impl World {
         if self.below(8) == 0 {
             self.change_rule().await;
         }
-        let open: Vec<_> = self.jobs.values().filter(|job| !job.work.status().is_final()).cloned().collect();
-        let events = open.iter().filter_map(|job| Some((job.id, self.random_event(job)?))).collect();
+        let open: Vec<_> = self
+            .jobs
+            .values()
+            .filter(|job| !job.work.status().is_final())
+            .cloned()
+            .collect();
+        let events = open
+            .iter()
+            .filter_map(|job| Some((job.id, self.random_event(job)?)))
+            .collect();
         let new_jobs = (0..self.below(4)).map(|_| self.new_job()).collect();
         let free = self.below(5);
         self.apply(events, new_jobs, free).await;
@@ -223,8 +355,13 @@ pub async fn no_rule_is_exceeded_no_claim_leaks_and_no_task_starves(fixture: Fix
     let owner = user(1).id;
     store.create_user(user(1)).await.unwrap();
     let client = add_agent(store, 1, Some(owner)).await;
-    let worker = Worker { agent: add_agent(store, 2, Some(owner)).await.id, socket: None };
-    let seed = std::env::vars().find(|(name, _)| name == "TEST_SEED").and_then(|(_, seed)| seed.parse().ok());
+    let worker = Worker {
+        agent: add_agent(store, 2, Some(owner)).await.id,
+        socket: None,
+    };
+    let seed = std::env::vars()
+        .find(|(name, _)| name == "TEST_SEED")
+        .and_then(|(_, seed)| seed.parse().ok());
     let mut world = World {
         fixture,
         owner,

@@ -8,18 +8,35 @@ use muster_protocol::teams::{Action, Command, Entry, EntryKind, Team, VoteReques
 
 use super::{Fixture, add_agent, agent, at, entropy};
 
-const PAGE: PageRequest = PageRequest { limit: 2, after: None };
+const PAGE: PageRequest = PageRequest {
+    limit: 2,
+    after: None,
+};
 
 fn team(n: u8, owner: u8, others: &[u8]) -> Team {
     let others: Vec<_> = others.iter().map(|other| agent(*other, None).id).collect();
     let id = TeamId::new(at(i64::from(n)), entropy(n));
-    Team::new(id, format!("Team {n}\0"), agent(owner, None).id, &others, at(0), &Limits::default()).unwrap()
+    Team::new(
+        id,
+        format!("Team {n}\0"),
+        agent(owner, None).id,
+        &others,
+        at(0),
+        &Limits::default(),
+    )
+    .unwrap()
 }
 
 fn entry(n: u8, kind: EntryKind) -> Entry {
     let body = Json::of(&serde_json::json!({ "n": n, "text": "a\0b" }));
     let id = EntryId::new(at(i64::from(n)), entropy(n));
-    Entry { id, kind, author: agent(1, None).id, body, inserted_at: at(i64::from(n)) }
+    Entry {
+        id,
+        kind,
+        author: agent(1, None).id,
+        body,
+        inserted_at: at(i64::from(n)),
+    }
 }
 
 pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
@@ -31,40 +48,91 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
     assert_eq!(store.team(crew.id).await, Err(StoreError::NotFound));
     store.create_team(crew.clone(), 2).await.unwrap();
     store.create_team(team(2, 1, &[]), 2).await.unwrap();
-    assert_eq!(store.create_team(team(3, 1, &[]), 2).await, Err(StoreError::LimitReached));
+    assert_eq!(
+        store.create_team(team(3, 1, &[]), 2).await,
+        Err(StoreError::LimitReached)
+    );
     store.create_team(team(3, 2, &[1]), 2).await.unwrap();
     assert_eq!(store.team(crew.id).await, Ok(crew.clone()));
     let first = store.teams_of(agent(1, None).id, PAGE).await.unwrap();
     assert_eq!((first.total, first.items.len()), (3, 2));
-    let rest = store.teams_of(agent(1, None).id, PageRequest { after: first.next, ..PAGE }).await.unwrap();
+    let rest = store
+        .teams_of(
+            agent(1, None).id,
+            PageRequest {
+                after: first.next,
+                ..PAGE
+            },
+        )
+        .await
+        .unwrap();
     assert_eq!((rest.items, rest.next), (vec![crew.clone()], None));
 
     // One is exchanged for another.
     crew.members = vec![agent(1, None).id, agent(3, None).id];
     crew.version += 1;
-    let kinds = [EntryKind::Message, EntryKind::Knowledge, EntryKind::Message, EntryKind::Vote];
+    let kinds = [
+        EntryKind::Message,
+        EntryKind::Knowledge,
+        EntryKind::Message,
+        EntryKind::Vote,
+    ];
     let entries: Vec<_> = (1..).zip(kinds).map(|(n, kind)| entry(n, kind)).collect();
-    store.save_team(crew.clone(), entries.clone(), 3, 1_000_000, Default::default()).await.unwrap();
+    store
+        .save_team(
+            crew.clone(),
+            entries.clone(),
+            3,
+            1_000_000,
+            Default::default(),
+        )
+        .await
+        .unwrap();
     assert_eq!(
         store
-            .save_team(crew.clone(), vec![entry(9, EntryKind::Message)], 3, 1_000_000, Default::default())
+            .save_team(
+                crew.clone(),
+                vec![entry(9, EntryKind::Message)],
+                3,
+                1_000_000,
+                Default::default()
+            )
             .await,
         Err(StoreError::Conflict)
     );
     assert_eq!(store.team(crew.id).await, Ok(crew.clone()));
-    assert_eq!(store.teams_of(agent(2, None).id, PAGE).await.unwrap().total, 1);
-    assert_eq!(store.teams_of(agent(3, None).id, PAGE).await.unwrap().items, vec![crew.clone()]);
+    assert_eq!(
+        store.teams_of(agent(2, None).id, PAGE).await.unwrap().total,
+        1
+    );
+    assert_eq!(
+        store.teams_of(agent(3, None).id, PAGE).await.unwrap().items,
+        vec![crew.clone()]
+    );
 
     let fixture = fixture.reopened().await;
     let store = &*fixture.store;
     // The oldest of the four is forgotten, as three may stay; newest first.
-    let all =
-        store.team_entries(crew.id, None, vec![], PageRequest { limit: 10, after: None }).await.unwrap();
+    let all = store
+        .team_entries(
+            crew.id,
+            None,
+            vec![],
+            PageRequest {
+                limit: 10,
+                after: None,
+            },
+        )
+        .await
+        .unwrap();
     assert_eq!(
         (all.total, all.items.iter().collect()),
         (3, entries.iter().skip(1).rev().collect::<Vec<_>>())
     );
-    let messages = store.team_entries(crew.id, Some(EntryKind::Message), vec![], PAGE).await.unwrap();
+    let messages = store
+        .team_entries(crew.id, Some(EntryKind::Message), vec![], PAGE)
+        .await
+        .unwrap();
     assert_eq!(messages.items, [entries[2].clone()]);
 
     // Bytes bound what stays too, over what was kept before: the oldest go, and what has just come stays however long
@@ -72,16 +140,48 @@ pub async fn teams_are_kept_with_what_they_keep(fixture: Fixture) {
     let bytes = entries[0].body.as_bytes().len();
     let kept = async |crew: &mut Team, new: Vec<Entry>, bytes_max| {
         crew.version += 1;
-        store.save_team(crew.clone(), new, 3, bytes_max, Default::default()).await.unwrap();
-        let all =
-            store.team_entries(crew.id, None, vec![], PageRequest { limit: 10, after: None }).await.unwrap();
-        all.items.iter().map(|entry| entry.inserted_at.ms_since(at(0))).collect::<Vec<_>>()
+        store
+            .save_team(crew.clone(), new, 3, bytes_max, Default::default())
+            .await
+            .unwrap();
+        let all = store
+            .team_entries(
+                crew.id,
+                None,
+                vec![],
+                PageRequest {
+                    limit: 10,
+                    after: None,
+                },
+            )
+            .await
+            .unwrap();
+        all.items
+            .iter()
+            .map(|entry| entry.inserted_at.ms_since(at(0)))
+            .collect::<Vec<_>>()
     };
-    assert_eq!(kept(&mut crew, vec![entry(5, EntryKind::Vote)], 2 * bytes + 1).await, [5, 4]);
-    assert_eq!(kept(&mut crew, vec![entry(6, EntryKind::Vote)], 3 * bytes).await, [6, 5, 4]);
-    assert_eq!(kept(&mut crew, vec![], 1).await, [6, 5, 4], "nothing has come");
-    assert_eq!(kept(&mut crew, vec![entry(7, EntryKind::Vote)], 1).await, [7]);
-    assert_eq!(kept(&mut crew, vec![entry(8, EntryKind::Vote)], 2 * bytes).await, [8, 7]);
+    assert_eq!(
+        kept(&mut crew, vec![entry(5, EntryKind::Vote)], 2 * bytes + 1).await,
+        [5, 4]
+    );
+    assert_eq!(
+        kept(&mut crew, vec![entry(6, EntryKind::Vote)], 3 * bytes).await,
+        [6, 5, 4]
+    );
+    assert_eq!(
+        kept(&mut crew, vec![], 1).await,
+        [6, 5, 4],
+        "nothing has come"
+    );
+    assert_eq!(
+        kept(&mut crew, vec![entry(7, EntryKind::Vote)], 1).await,
+        [7]
+    );
+    assert_eq!(
+        kept(&mut crew, vec![entry(8, EntryKind::Vote)], 2 * bytes).await,
+        [8, 7]
+    );
     fixture.close().await;
 }
 
@@ -92,7 +192,10 @@ pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
     store.create_team(crew.clone(), 2).await.unwrap();
     let known = |n: u8, topic: &str, content: &str| {
         let body = Json::of(&serde_json::json!({ "topic": topic, "content": content }));
-        Entry { body, ..entry(n, EntryKind::Knowledge) }
+        Entry {
+            body,
+            ..entry(n, EntryKind::Knowledge)
+        }
     };
     let all = [
         known(1, "Deploy", "migrate first\0"),
@@ -100,12 +203,25 @@ pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
         known(3, "Food", "migrate"),
     ];
     crew.version += 1;
-    store.save_team(crew.clone(), all.to_vec(), 3, 1_000_000, Default::default()).await.unwrap();
+    store
+        .save_team(crew.clone(), all.to_vec(), 3, 1_000_000, Default::default())
+        .await
+        .unwrap();
     let found = async |topic: Option<&str>, words: Option<&str>| {
-        let page = PageRequest { limit: 10, after: None };
-        let found = store.team_entries(crew.id, None, terms::asked(topic, words), page).await.unwrap();
+        let page = PageRequest {
+            limit: 10,
+            after: None,
+        };
+        let found = store
+            .team_entries(crew.id, None, terms::asked(topic, words), page)
+            .await
+            .unwrap();
         assert_eq!(found.total, found.items.len() as u64);
-        found.items.iter().map(|entry| entry.inserted_at.ms_since(at(0))).collect::<Vec<_>>()
+        found
+            .items
+            .iter()
+            .map(|entry| entry.inserted_at.ms_since(at(0)))
+            .collect::<Vec<_>>()
     };
     assert_eq!(found(Some("DEPLOY"), None).await, [2, 1]);
     assert_eq!(found(None, Some("Migrate")).await, [3, 1]);
@@ -116,7 +232,13 @@ pub async fn knowledge_is_found_by_its_words(store: &dyn Store) {
     let mut later = crew.clone();
     later.version += 1;
     store
-        .save_team(later, vec![entry(4, EntryKind::Message)], 3, 1_000_000, Default::default())
+        .save_team(
+            later,
+            vec![entry(4, EntryKind::Message)],
+            3,
+            1_000_000,
+            Default::default(),
+        )
         .await
         .unwrap();
     assert_eq!(found(None, Some("migrate")).await, [3]);
@@ -141,17 +263,46 @@ pub async fn votes_fall_due(store: &dyn Store) {
         };
         let vote = muster_protocol::base::ids::VoteId::new(at(0), entropy(n));
         let entry = EntryId::new(at(0), entropy(n));
-        let command = Command::Act { by: crew.owner, entry, action: Action::OpenVote(vote, request) };
+        let command = Command::Act {
+            by: crew.owner,
+            entry,
+            action: Action::OpenVote(vote, request),
+        };
         let (change, _) = crew.decide(&command, at(0), &limits);
-        store.save_team(change.unwrap().team, vec![], 10, 1_000_000, Default::default()).await.unwrap();
+        store
+            .save_team(
+                change.unwrap().team,
+                vec![],
+                10,
+                1_000_000,
+                Default::default(),
+            )
+            .await
+            .unwrap();
         due.push(crew.id);
     }
     assert_eq!(store.next_deadline().await, Ok(Some(at(10_000))));
     assert_eq!(store.teams_due(at(9_999), 10).await, Ok(vec![]));
-    assert_eq!(store.teams_due(at(30_000), 10).await, Ok(vec![due[1], due[0]]));
+    assert_eq!(
+        store.teams_due(at(30_000), 10).await,
+        Ok(vec![due[1], due[0]])
+    );
     assert_eq!(store.teams_due(at(30_000), 1).await, Ok(vec![due[1]]));
-    let (change, _) = store.team(due[1]).await.unwrap().decide(&Command::Due, at(30_000), &limits);
+    let (change, _) = store
+        .team(due[1])
+        .await
+        .unwrap()
+        .decide(&Command::Due, at(30_000), &limits);
     let change = change.unwrap();
-    store.save_team(change.team, change.entries, 10, 1_000_000, Default::default()).await.unwrap();
+    store
+        .save_team(
+            change.team,
+            change.entries,
+            10,
+            1_000_000,
+            Default::default(),
+        )
+        .await
+        .unwrap();
     assert_eq!(store.teams_due(at(30_000), 10).await, Ok(vec![due[0]]));
 }

@@ -16,7 +16,9 @@ pub fn copy_to(target: &Path) {
 
 pub fn in_memory() -> Embedded {
     let mut connection = Connection::open_in_memory().unwrap();
-    connection.restore(MAIN_DB, up_to_date(), None::<fn(Progress)>).unwrap();
+    connection
+        .restore(MAIN_DB, up_to_date(), None::<fn(Progress)>)
+        .unwrap();
     Embedded::new(connection)
 }
 

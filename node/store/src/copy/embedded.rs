@@ -20,9 +20,11 @@ use crate::sqlite::{configure, vacuum};
 use crate::tables::tasks::writes::begin_streaming;
 
 fn open(file: &Path) -> Result<Embedded, Failure> {
-    let opened =
-        open_untouched(file).and_then(|connection| migrations::check(&connection).map(|()| connection));
-    opened.map(Embedded::new).map_err(|error| refused(format!("{}: {}", file.display(), problem(error))))
+    let opened = open_untouched(file)
+        .and_then(|connection| migrations::check(&connection).map(|()| connection));
+    opened
+        .map(Embedded::new)
+        .map_err(|error| refused(format!("{}: {}", file.display(), problem(error))))
 }
 
 pub async fn read(
@@ -56,8 +58,15 @@ pub async fn read(
         Embedded::new(Connection::open_in_memory().map_err(sql_error)?)
     };
     migrations::figures(&figures)?;
-    let copied = run(Connections { main: Sql::Sqlite(&main), figures: Sql::Sqlite(&figures) }).await?;
-    Ok(Copied { is_source_marked: private_files::open(&folder.join(COPIED)).is_ok(), ..copied })
+    let copied = run(Connections {
+        main: Sql::Sqlite(&main),
+        figures: Sql::Sqlite(&figures),
+    })
+    .await?;
+    Ok(Copied {
+        is_source_marked: private_files::open(&folder.join(COPIED)).is_ok(),
+        ..copied
+    })
 }
 
 /// In a file without a name, which ends with the process.
@@ -94,7 +103,10 @@ pub async fn write(
     let figures_file = Partial::of(&folder.join(FIGURES))?;
     let main = create(&main_file, migrations::sqlite)?;
     let figures = create(&figures_file, migrations::figures)?;
-    let target = Connections { main: Sql::Sqlite(&main), figures: Sql::Sqlite(&figures) };
+    let target = Connections {
+        main: Sql::Sqlite(&main),
+        figures: Sql::Sqlite(&figures),
+    };
     let put_back = drop_derived(&target.main).await?;
     let copied = run(target).await?;
     target.main.batch(&format!("{put_back} COMMIT")).await?;
@@ -120,7 +132,9 @@ async fn drop_derived(sql: &Sql<'_>) -> Result<String, Failure> {
     // The audit needs the ledger's indexes.
     let list = "SELECT 'DROP ' || type || ' ' || name || ';', sql || ';' FROM sqlite_schema
         WHERE type = 'trigger' OR type = 'index' AND sql IS NOT NULL AND tbl_name NOT LIKE 'ledger%'";
-    let derived: Vec<(String, String)> = sql.many(list, &[], |row| Ok((row.take()?, row.take()?))).await?;
+    let derived: Vec<(String, String)> = sql
+        .many(list, &[], |row| Ok((row.take()?, row.take()?)))
+        .await?;
     let (drops, creates): (String, String) = derived.into_iter().unzip();
     sql.batch(&drops).await?;
     Ok(creates)

@@ -53,7 +53,11 @@ struct Connections<'a> {
 
 impl<'a> Connections<'a> {
     fn of(self, table: &str) -> Sql<'a> {
-        if table == FIGURES { self.figures } else { self.main }
+        if table == FIGURES {
+            self.figures
+        } else {
+            self.main
+        }
     }
 }
 
@@ -79,7 +83,11 @@ async fn require_empty(sql: &Sql<'_>) -> Result<(), Failure> {
 
 /// # Errors
 /// The source is no store, the target is not empty, a node is using either, or the copy differs from the source.
-pub async fn copy(from: Location<'_>, to: Location<'_>, progress: &dyn Fn(Progress)) -> StoreResult<Copied> {
+pub async fn copy(
+    from: Location<'_>,
+    to: Location<'_>,
+    progress: &dyn Fn(Progress),
+) -> StoreResult<Copied> {
     let fill = async |target: Connections<'_>, source: Connections<'_>| {
         Box::pin(transfer(source, target, progress)).await
     };
@@ -89,14 +97,24 @@ pub async fn copy(from: Location<'_>, to: Location<'_>, progress: &dyn Fn(Progre
     }
     let write = async |source: Connections<'_>| match to {
         Location::Folder(folder) => {
-            Box::pin(embedded::write(folder, async |target| fill(target, source).await)).await
+            Box::pin(embedded::write(folder, async |target| {
+                fill(target, source).await
+            }))
+            .await
         }
         // The two may be one database, and the target would wait for the source's locks.
-        Location::Postgres(_) if matches!(from, Location::Postgres(_)) && is_empty(&source.main).await? => {
-            Err(refused("the source is empty, so there is nothing to copy. Check the `--from` option"))
+        Location::Postgres(_)
+            if matches!(from, Location::Postgres(_)) && is_empty(&source.main).await? =>
+        {
+            Err(refused(
+                "the source is empty, so there is nothing to copy. Check the `--from` option",
+            ))
         }
         Location::Postgres(settings) => {
-            Box::pin(postgres::write(&settings, async |target| fill(target, source).await)).await
+            Box::pin(postgres::write(&settings, async |target| {
+                fill(target, source).await
+            }))
+            .await
         }
     };
     Ok(match from {
@@ -114,7 +132,10 @@ async fn transfer(
     Box::pin(verify(&source.main, &mut damage)).await?;
     // Migrations add a few rows, and so does a node's first start.
     for table in TABLES.iter().rev() {
-        target.of(table.name).batch(&format!("DELETE FROM {}", table.name)).await?;
+        target
+            .of(table.name)
+            .batch(&format!("DELETE FROM {}", table.name))
+            .await?;
     }
     let mut all_rows = 0;
     for table in TABLES.iter().map(|table| table.name) {
@@ -125,7 +146,10 @@ async fn transfer(
         })
         .await;
         copied.map_err(|failure| {
-            refused(format!("table {table}: {}", crate::sqlite::backup::problem(failure.into())))
+            refused(format!(
+                "table {table}: {}",
+                crate::sqlite::backup::problem(failure.into())
+            ))
         })?;
         let stored = target.of(table).count(&count, &[]).await?;
         if stored != total {
@@ -137,24 +161,40 @@ async fn transfer(
     }
     adapt(&target.main).await?;
     let ledger = ledger::audit(&source.main).await?;
-    let has_same_totals = ledger::totals(&source.main).await? == ledger::totals(&target.main).await?;
+    let has_same_totals =
+        ledger::totals(&source.main).await? == ledger::totals(&target.main).await?;
     if ledger::audit(&target.main).await? != ledger || !has_same_totals {
-        return Err(refused("the copied ledger does not match the source ledger"));
+        return Err(refused(
+            "the copied ledger does not match the source ledger",
+        ));
     }
-    Ok(Copied { rows: all_rows, ledger, damage, is_source_marked: false })
+    Ok(Copied {
+        rows: all_rows,
+        ledger,
+        damage,
+        is_source_marked: false,
+    })
 }
 
 /// Sets what the two databases keep in different ways.
 async fn adapt(target: &Sql<'_>) -> Result<(), Failure> {
-    target.batch("UPDATE streams SET newest_journal = NULL WHERE newest_journal IS NOT NULL").await?;
+    target
+        .batch("UPDATE streams SET newest_journal = NULL WHERE newest_journal IS NOT NULL")
+        .await?;
     crate::migrations::filter_indexes::create(target).await?;
-    let epoch = target.count("SELECT coalesce(max(epoch), 0) + 1 FROM streams", &[]).await?;
+    let epoch = target
+        .count("SELECT coalesce(max(epoch), 0) + 1 FROM streams", &[])
+        .await?;
     if target.dialect() == Dialect::Sqlite {
         return streams::save_epoch(target, epoch).await;
     }
-    target.execute("SELECT setval('stream_epochs', ?1)", &values![epoch]).await?;
+    target
+        .execute("SELECT setval('stream_epochs', ?1)", &values![epoch])
+        .await?;
     // A copy has lost nothing, so the first node must not take it for a restored backup.
-    target.batch("UPDATE meta SET value = '' WHERE key = 'origin'").await?;
+    target
+        .batch("UPDATE meta SET value = '' WHERE key = 'origin'")
+        .await?;
     // Here a queued task has its stream's row from the start.
     let statements = "SELECT setval('message_seqs', greatest((SELECT max(seq) FROM messages), expired_upto, erased_upto, 1)) FROM messages_swept;
         WITH added AS (INSERT INTO streams (task, epoch, first_seq, last_seq) SELECT id, 0, 1, 0 FROM work WHERE message IS NULL

@@ -73,17 +73,33 @@ pub async fn write(
     settings: &Settings<'_>,
     run: impl AsyncFnOnce(Connections<'_>) -> Result<Copied, Failure>,
 ) -> Result<Copied, Failure> {
-    let for_each =
-        |statement: &str| TABLES.iter().map(|table| statement.replace("{}", table.name)).collect::<String>();
+    let for_each = |statement: &str| {
+        TABLES
+            .iter()
+            .map(|table| statement.replace("{}", table.name))
+            .collect::<String>()
+    };
     connected(settings, async |sql, schema| {
         postgres::migrate(&sql, schema, settings.trusted_roles).await?;
         // What the triggers would do is in the source's rows. This also waits for any other copy.
-        sql.batch(&format!("BEGIN; {}", for_each("ALTER TABLE {} DISABLE TRIGGER USER;"))).await?;
+        sql.batch(&format!(
+            "BEGIN; {}",
+            for_each("ALTER TABLE {} DISABLE TRIGGER USER;")
+        ))
+        .await?;
         require_empty(&sql).await?;
         // Foreign keys are checked by plans that were made for empty tables.
         sql.batch("SET LOCAL enable_seqscan = off").await?;
-        let copied = run(Connections { main: sql, figures: sql }).await?;
-        sql.batch(&format!("{} COMMIT", for_each("ALTER TABLE {} ENABLE TRIGGER USER; ANALYZE {};"))).await?;
+        let copied = run(Connections {
+            main: sql,
+            figures: sql,
+        })
+        .await?;
+        sql.batch(&format!(
+            "{} COMMIT",
+            for_each("ALTER TABLE {} ENABLE TRIGGER USER; ANALYZE {};")
+        ))
+        .await?;
         Ok(copied)
     })
     .await

@@ -35,7 +35,11 @@ impl Batch<'_> {
             });
         }
         self.rows.push(values);
-        if self.bytes >= BATCH_BYTES { self.write().await } else { Ok(()) }
+        if self.bytes >= BATCH_BYTES {
+            self.write().await
+        } else {
+            Ok(())
+        }
     }
 
     async fn write(&mut self) -> Result<(), Failure> {
@@ -60,7 +64,15 @@ pub async fn copy(
     let names = names.join(", ");
     let select = format!("SELECT {names} FROM {table}");
     let insert = format!("INSERT INTO {table} ({names}) VALUES ({})", marks(&names));
-    let mut batch = Batch { target, insert, types, rows: Vec::new(), bytes: 0, written: 0, progress };
+    let mut batch = Batch {
+        target,
+        insert,
+        types,
+        rows: Vec::new(),
+        bytes: 0,
+        written: 0,
+        progress,
+    };
     match source {
         Sql::Sqlite(database) => {
             let connection = database.lock();

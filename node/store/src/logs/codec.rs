@@ -60,17 +60,23 @@ impl<'a> Unchecked<'a> {
     /// For bytes whose checksum has matched.
     pub fn trust(self, first_seq: u64) -> Result<Vec<Chunk>, Damaged> {
         let end = first_seq.checked_add(self.0.len() as u64).ok_or(Damaged)?;
-        let chunks = (first_seq..end).zip(self.0).map(|(seq, (key, body))| Chunk {
-            seq,
-            body: Json::from_trusted_bytes(Bytes::copy_from_slice(body)),
-            idempotency_key: key.map(SmolStr::new),
-        });
+        let chunks = (first_seq..end)
+            .zip(self.0)
+            .map(|(seq, (key, body))| Chunk {
+                seq,
+                body: Json::from_trusted_bytes(Bytes::copy_from_slice(body)),
+                idempotency_key: key.map(SmolStr::new),
+            });
         Ok(chunks.collect())
     }
 
     /// For the bytes of an older release, which have no checksum.
     pub fn validate(self, first_seq: u64) -> Result<Vec<Chunk>, Damaged> {
-        if self.0.iter().all(|(_, body)| is_json(body)) { self.trust(first_seq) } else { Err(Damaged) }
+        if self.0.iter().all(|(_, body)| is_json(body)) {
+            self.trust(first_seq)
+        } else {
+            Err(Damaged)
+        }
     }
 }
 

@@ -77,8 +77,15 @@ impl RecordCodec {
     fn decompress(&self, record: &[u8]) -> Result<Vec<u8>, Damaged> {
         let Parts { length, block, .. } = Parts::of(record)?;
         let length = usize::try_from(length).map_err(|_| Damaged)?;
-        let plain = lz4_flex::block::decompress_with_dict(block, length.min(TAIL_BYTES_MAX), &self.previous);
-        plain.ok().filter(|plain| plain.len() == length).ok_or(Damaged)
+        let plain = lz4_flex::block::decompress_with_dict(
+            block,
+            length.min(TAIL_BYTES_MAX),
+            &self.previous,
+        );
+        plain
+            .ok()
+            .filter(|plain| plain.len() == length)
+            .ok_or(Damaged)
     }
 
     fn remember(&mut self, plain: &[u8]) {
@@ -95,8 +102,15 @@ struct Parts<'a> {
 
 impl<'a> Parts<'a> {
     fn of(mut record: &'a [u8]) -> Result<Self, Damaged> {
-        let (first_seq, length) = (codec::read_number(&mut record)?, codec::read_number(&mut record)?);
-        Ok(Self { first_seq, length, block: record })
+        let (first_seq, length) = (
+            codec::read_number(&mut record)?,
+            codec::read_number(&mut record)?,
+        );
+        Ok(Self {
+            first_seq,
+            length,
+            block: record,
+        })
     }
 }
 
@@ -105,7 +119,9 @@ fn checksum(first_seq: u64, chunks: &[u8]) -> [u8; 4] {
 }
 
 fn has_checksum(plain: &[u8], first_seq: u64) -> bool {
-    plain.split_last_chunk::<4>().is_some_and(|(chunks, sum)| *sum == checksum(first_seq, chunks))
+    plain
+        .split_last_chunk::<4>()
+        .is_some_and(|(chunks, sum)| *sum == checksum(first_seq, chunks))
 }
 
 /// Whether a record is of an earlier tail, which ended by `compacted_seq`. The checksum tells if only its seq is damaged.
@@ -122,12 +138,16 @@ fn is_compacted(record: &[u8], compacted_seq: u64) -> bool {
 fn read_tail(records: &[Vec<u8>], compacted_seq: u64) -> Vec<Chunk> {
     let mut codec = RecordCodec::default();
     let mut tail = Vec::new();
-    for (place, record) in
-        records.iter().enumerate().skip_while(|(_, record)| is_compacted(record, compacted_seq))
+    for (place, record) in records
+        .iter()
+        .enumerate()
+        .skip_while(|(_, record)| is_compacted(record, compacted_seq))
     {
         let next_seq = compacted_seq + tail.len() as u64 + 1;
         let Ok(chunks) = codec.decode(record, next_seq) else {
-            tail.extend((next_seq..next_seq + count_lost(&records[place..], next_seq)).map(Chunk::lost));
+            tail.extend(
+                (next_seq..next_seq + count_lost(&records[place..], next_seq)).map(Chunk::lost),
+            );
             break;
         };
         tail.extend(chunks);
@@ -139,14 +159,24 @@ fn read_tail(records: &[Vec<u8>], compacted_seq: u64) -> Vec<Chunk> {
 /// have seen to other chunks.
 fn count_lost(records: &[Vec<u8>], first_seq: u64) -> u64 {
     let parts = records.iter().filter_map(|record| Parts::of(record).ok());
-    let end =
-        parts.map(|parts| parts.first_seq.saturating_add((parts.length / CHUNK_BYTES_MIN).max(1))).max();
-    end.unwrap_or(0).saturating_sub(first_seq).max(records.len() as u64).min(LOST_MAX)
+    let end = parts
+        .map(|parts| {
+            parts
+                .first_seq
+                .saturating_add((parts.length / CHUNK_BYTES_MIN).max(1))
+        })
+        .max();
+    end.unwrap_or(0)
+        .saturating_sub(first_seq)
+        .max(records.len() as u64)
+        .min(LOST_MAX)
 }
 
 fn by_journal(streams: &[Attachment]) -> BTreeMap<i64, Vec<TaskId>> {
     let mut groups: BTreeMap<i64, Vec<TaskId>> = BTreeMap::new();
-    streams.iter().for_each(|stream| groups.entry(stream.journal).or_default().push(stream.task));
+    streams
+        .iter()
+        .for_each(|stream| groups.entry(stream.journal).or_default().push(stream.task));
     groups
 }
 
@@ -154,60 +184,105 @@ fn by_journal(streams: &[Attachment]) -> BTreeMap<i64, Vec<TaskId>> {
 pub async fn tails(sql: &Sql<'_>, streams: &[Attachment]) -> Result<Vec<Vec<Chunk>>, Failure> {
     let tails = unreported_tails(sql, streams).await?;
     for (stream, tail) in streams.iter().zip(&tails) {
-        damage_in(stream.task, tail).into_iter().for_each(Damage::report);
+        damage_in(stream.task, tail)
+            .into_iter()
+            .for_each(Damage::report);
     }
     Ok(tails)
 }
 
 pub fn damage_in(task: TaskId, tail: &[Chunk]) -> Option<Damage> {
-    tail.last().filter(|last| Chunk::is_lost(&last.body)).map(|_| Damage::of("stream_journal_rows", task))
+    tail.last()
+        .filter(|last| Chunk::is_lost(&last.body))
+        .map(|_| Damage::of("stream_journal_rows", task))
 }
 
 /// Like [`tails`], for streams that are not locked. The tail of one that is compacted meanwhile may look damaged.
-pub async fn unreported_tails(sql: &Sql<'_>, streams: &[Attachment]) -> Result<Vec<Vec<Chunk>>, Failure> {
+pub async fn unreported_tails(
+    sql: &Sql<'_>,
+    streams: &[Attachment],
+) -> Result<Vec<Vec<Chunk>>, Failure> {
     let of_one = "SELECT ?2::uuid, records[array_position(tasks, ?2)] FROM stream_journal_rows
         WHERE journal = ?1 AND ?2 = ANY(tasks) ORDER BY number";
-    let of_many = "SELECT task, record FROM stream_journal_rows, unnest(tasks, records) x (task, record)
+    let of_many =
+        "SELECT task, record FROM stream_journal_rows, unnest(tasks, records) x (task, record)
         WHERE journal = ?1 AND task = ANY(?2) ORDER BY number";
     let mut records: HashMap<TaskId, Vec<Vec<u8>>> = HashMap::new();
     for (journal, tasks) in by_journal(streams) {
-        let (query, tasks) =
-            if let [task] = tasks[..] { (of_one, task.into()) } else { (of_many, Value::ids(tasks)) };
+        let (query, tasks) = if let [task] = tasks[..] {
+            (of_one, task.into())
+        } else {
+            (of_many, Value::ids(tasks))
+        };
         let found: Vec<(TaskId, Vec<u8>)> = sql
-            .many(query, &[journal.into(), tasks], |row| Ok((row.take()?, row.cell()?.bytes().to_vec())))
+            .many(query, &[journal.into(), tasks], |row| {
+                Ok((row.take()?, row.cell()?.bytes().to_vec()))
+            })
             .await?;
-        found.into_iter().for_each(|(task, record)| records.entry(task).or_default().push(record));
+        found
+            .into_iter()
+            .for_each(|(task, record)| records.entry(task).or_default().push(record));
     }
-    let read =
-        |stream: &Attachment| read_tail(&records.remove(&stream.task).unwrap_or_default(), stream.last_seq);
+    let read = |stream: &Attachment| {
+        read_tail(
+            &records.remove(&stream.task).unwrap_or_default(),
+            stream.last_seq,
+        )
+    };
     Ok(streams.iter().map(read).collect())
 }
 
 /// Fails until these tails cannot grow any more. The fence is changed between two attempts of the transaction, because
 /// all of a node's streams wait while it is locked.
 pub async fn require_fenced(sql: &Sql<'_>, streams: &[Attachment]) -> Result<(), Failure> {
-    let is_open = "SELECT 1 FROM stream_journals WHERE journal = ?1 AND NOT closed AND NOT fenced @> ?2";
+    let is_open =
+        "SELECT 1 FROM stream_journals WHERE journal = ?1 AND NOT closed AND NOT fenced @> ?2";
     let mut updates = Vec::new();
     for (journal, tasks) in by_journal(streams) {
-        let list = tasks.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
-        if sql.exists(is_open, &[journal.into(), Value::ids(tasks)]).await? {
+        let list = tasks
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(",");
+        if sql
+            .exists(is_open, &[journal.into(), Value::ids(tasks)])
+            .await?
+        {
             updates.push(format!(
                 "UPDATE stream_journals SET fenced = fenced || '{{{list}}}'::uuid[], closed = cardinality(fenced) >= {FENCED_MAX}
                 WHERE journal = {journal} AND NOT closed"
             ));
         }
     }
-    if updates.is_empty() { Ok(()) } else { Err(Failure::RetryAfter(updates)) }
+    if updates.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::RetryAfter(updates))
+    }
 }
 
 /// Locks streams, and returns those that are attached.
-async fn lock(sql: &Sql<'_>, selection: &str, values: &[Value<'_>]) -> Result<Vec<Attachment>, Failure> {
-    let query = format!("SELECT task, last_seq, journal FROM streams WHERE {selection} FOR NO KEY UPDATE");
+async fn lock(
+    sql: &Sql<'_>,
+    selection: &str,
+    values: &[Value<'_>],
+) -> Result<Vec<Attachment>, Failure> {
+    let query =
+        format!("SELECT task, last_seq, journal FROM streams WHERE {selection} FOR NO KEY UPDATE");
     let read = |row: &mut Row<'_>| {
         let (task, last_seq) = (row.take()?, row.take()?);
-        Ok(row.take::<Option<i64>>()?.map(|journal| Attachment { task, journal, last_seq }))
+        Ok(row.take::<Option<i64>>()?.map(|journal| Attachment {
+            task,
+            journal,
+            last_seq,
+        }))
     };
-    Ok(sql.many(&query, values, read).await?.into_iter().flatten().collect())
+    Ok(sql
+        .many(&query, values, read)
+        .await?
+        .into_iter()
+        .flatten()
+        .collect())
 }
 
 /// Compacts the tails of locked streams that nobody can write to, and detaches them.
@@ -216,7 +291,11 @@ pub async fn compact(sql: &Sql<'_>, streams: &[Attachment]) -> Result<(), Failur
     let mut packed = Packed::default();
     let mut heads = Vec::new();
     for (stream, tail) in streams.iter().zip(&tails) {
-        heads.push(Vec::from(values![stream.task, tail.len(), packed.add(stream.task, tail)]));
+        heads.push(Vec::from(values![
+            stream.task,
+            tail.len(),
+            packed.add(stream.task, tail)
+        ]));
     }
     packed.insert(sql).await?;
     let detach = "UPDATE streams SET last_seq = last_seq + ?2, packed_bytes = packed_bytes + ?3, journal = NULL WHERE task IN (?1)";
@@ -235,7 +314,12 @@ pub async fn detach(sql: &Sql<'_>, tasks: Vec<TaskId>) -> Result<(), Failure> {
 
 /// Detaches some streams from a journal that nobody writes any more. Returns whether there were any.
 pub async fn detach_some(sql: &Sql<'_>, journal: i64) -> Result<bool, Failure> {
-    let streams = lock(sql, "journal = ?1 ORDER BY task LIMIT ?2", &values![journal, COMPACTED_MAX]).await?;
+    let streams = lock(
+        sql,
+        "journal = ?1 ORDER BY task LIMIT ?2",
+        &values![journal, COMPACTED_MAX],
+    )
+    .await?;
     compact(sql, &streams).await?;
     Ok(!streams.is_empty())
 }
@@ -247,7 +331,10 @@ pub async fn erase(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     }
     let ids = || Value::ids(tasks.iter().copied());
     let newest = sql
-        .count("SELECT coalesce(max(newest_journal), 0) FROM streams WHERE task = ANY(?1)", &[ids()])
+        .count(
+            "SELECT coalesce(max(newest_journal), 0) FROM streams WHERE task = ANY(?1)",
+            &[ids()],
+        )
         .await?;
     if newest == 0 {
         return Ok(());
@@ -257,8 +344,12 @@ pub async fn erase(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
             FROM unnest(tasks, records) WITH ORDINALITY x (task, record, place) ORDER BY place)
         WHERE journal = ?1 AND tasks && ?2";
     let candidates = "SELECT journal FROM stream_journals WHERE journal <= ?1 ORDER BY journal";
-    for journal in sql.many(candidates, &values![newest], |row| row.take::<i64>()).await? {
-        sql.execute(blank, &values![journal, ids(), &[0_u8]]).await?;
+    for journal in sql
+        .many(candidates, &values![newest], |row| row.take::<i64>())
+        .await?
+    {
+        sql.execute(blank, &values![journal, ids(), &[0_u8]])
+            .await?;
     }
     Ok(())
 }
@@ -297,7 +388,9 @@ mod tests {
         let mut writer = RecordCodec::default();
         let records: Vec<_> = chunks.chunks(1).map(|one| writer.encode(one)).collect();
         for (place, record) in records.iter().enumerate() {
-            for (at, mask) in (0..record.len()).flat_map(|at| [0, 1, 4, 0x80].map(|mask| (at, mask))) {
+            for (at, mask) in
+                (0..record.len()).flat_map(|at| [0, 1, 4, 0x80].map(|mask| (at, mask)))
+            {
                 let mut damaged = records.clone();
                 if mask == 0 {
                     damaged[place].remove(at);
@@ -310,7 +403,10 @@ mod tests {
                     "{place} {at} {mask}"
                 );
                 for (chunk, seq) in tail.iter().zip(5..) {
-                    assert!(*chunk == token(seq) || *chunk == Chunk::lost(seq), "{place} {at} {mask}");
+                    assert!(
+                        *chunk == token(seq) || *chunk == Chunk::lost(seq),
+                        "{place} {at} {mask}"
+                    );
                 }
             }
         }

@@ -38,19 +38,32 @@ pub async fn find(sql: &Sql<'_>, tasks: Vec<TaskId>, upto: u64) -> Result<Vec<Ta
         FROM streams s WHERE task = ANY(?1) AND {IS_CITUS}"
     );
     let read = |row: &mut Row<'_>| {
-        Ok((row.take()?, Coverage { first_seq: row.take()?, last_seq: row.take()?, found: row.take()? }))
+        Ok((
+            row.take()?,
+            Coverage {
+                first_seq: row.take()?,
+                last_seq: row.take()?,
+                found: row.take()?,
+            },
+        ))
     };
     let asked = values![Value::ids(tasks), upto];
-    let mut streams: HashMap<TaskId, Coverage> = sql.many(&query, &asked, read).await?.into_iter().collect();
+    let mut streams: HashMap<TaskId, Coverage> =
+        sql.many(&query, &asked, read).await?.into_iter().collect();
     if streams.is_empty() {
         return Ok(Vec::new());
     }
 
-    let query =
-        "SELECT task, first_seq, last_seq FROM stream_segments WHERE task = ANY(?1) AND last_seq <= ?2";
-    let asked = values![Value::ids(streams.keys().copied()), upto.saturating_add(CHUNKS_MAX)];
-    let segments: Vec<(TaskId, u64, u64)> =
-        sql.many(query, &asked, |row| Ok((row.take()?, row.take()?, row.take()?))).await?;
+    let query = "SELECT task, first_seq, last_seq FROM stream_segments WHERE task = ANY(?1) AND last_seq <= ?2";
+    let asked = values![
+        Value::ids(streams.keys().copied()),
+        upto.saturating_add(CHUNKS_MAX)
+    ];
+    let segments: Vec<(TaskId, u64, u64)> = sql
+        .many(query, &asked, |row| {
+            Ok((row.take()?, row.take()?, row.take()?))
+        })
+        .await?;
     for (task, first_seq, last_seq) in segments {
         if let Some(stream) = streams.get_mut(&task) {
             stream.found +=
@@ -63,7 +76,10 @@ pub async fn find(sql: &Sql<'_>, tasks: Vec<TaskId>, upto: u64) -> Result<Vec<Ta
 
 /// Whether a segment can be pending at all.
 pub async fn is_possible(sql: &Sql<'_>) -> Result<bool, Failure> {
-    Ok(sql.dialect() == Dialect::Postgres && sql.exists(&format!("SELECT 1 WHERE {IS_CITUS}"), &[]).await?)
+    Ok(sql.dialect() == Dialect::Postgres
+        && sql
+            .exists(&format!("SELECT 1 WHERE {IS_CITUS}"), &[])
+            .await?)
 }
 
 /// The seqs that a stream's row counts, but that no row and no segment has. Empty if the stream changes meanwhile.
@@ -119,8 +135,18 @@ pub async fn require_deletable(sql: &Sql<'_>, tasks: &[TaskId], upto: u64) -> Re
     if sql.dialect() == Dialect::Sqlite {
         return Ok(());
     }
-    let query = format!("SELECT task FROM streams WHERE task = ANY(?1) AND packed_bytes > 0 AND {IS_CITUS}");
-    let packed = sql.many(&query, &[Value::ids(tasks.iter().copied())], |row| row.take()).await?;
+    let query = format!(
+        "SELECT task FROM streams WHERE task = ANY(?1) AND packed_bytes > 0 AND {IS_CITUS}"
+    );
+    let packed = sql
+        .many(&query, &[Value::ids(tasks.iter().copied())], |row| {
+            row.take()
+        })
+        .await?;
     let pending = find(sql, packed, upto).await?;
-    if pending.is_empty() { Ok(()) } else { Box::pin(retry(sql, &pending)).await }
+    if pending.is_empty() {
+        Ok(())
+    } else {
+        Box::pin(retry(sql, &pending)).await
+    }
 }

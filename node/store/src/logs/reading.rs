@@ -43,7 +43,10 @@ impl Layout {
         Ok(sql
             .optional(query, &values![task], read)
             .await?
-            .unwrap_or(Self { first_seq: 1, ..Self::default() }))
+            .unwrap_or(Self {
+                first_seq: 1,
+                ..Self::default()
+            }))
     }
 }
 
@@ -63,14 +66,27 @@ impl Log {
     async fn open_upto(sql: &Sql<'_>, task: TaskId, upto: u64) -> Result<Self, Failure> {
         let before = Layout::read(sql, task).await?;
         let Some(journal) = before.journal.filter(|_| upto > before.compacted_seq) else {
-            return Ok(Self { task, layout: before, tail: Vec::new() });
+            return Ok(Self {
+                task,
+                layout: before,
+                tail: Vec::new(),
+            });
         };
-        let attached = [Attachment { task, journal, last_seq: before.compacted_seq }];
+        let attached = [Attachment {
+            task,
+            journal,
+            last_seq: before.compacted_seq,
+        }];
         let tails = Box::pin(journals::unreported_tails(sql, &attached)).await;
         let layout = Layout::read(sql, task).await?;
         // After a compaction, segments and rows have all that was acknowledged before this read began.
-        let is_same_tail = (layout.journal, layout.compacted_seq) == (before.journal, before.compacted_seq);
-        let tail = if is_same_tail { tails?.pop().unwrap_or_default() } else { Vec::new() };
+        let is_same_tail =
+            (layout.journal, layout.compacted_seq) == (before.journal, before.compacted_seq);
+        let tail = if is_same_tail {
+            tails?.pop().unwrap_or_default()
+        } else {
+            Vec::new()
+        };
         let log = Self { task, layout, tail };
         log.damage_in_tail().into_iter().for_each(Damage::report);
         Ok(log)
@@ -103,14 +119,26 @@ impl Log {
         chunks_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<Chunk>, Failure> {
-        let after = self.last_seq().saturating_sub(chunks_max as u64).max(self.first_seq() - 1);
+        let after = self
+            .last_seq()
+            .saturating_sub(chunks_max as u64)
+            .max(self.first_seq() - 1);
         if after >= self.last_seq() || bytes_max == 0 {
             return Ok(Vec::new());
         }
-        let mut found =
-            rows::newest(sql, self.task, self.layout.compacted_seq, chunks_max, bytes_max).await?;
+        let mut found = rows::newest(
+            sql,
+            self.task,
+            self.layout.compacted_seq,
+            chunks_max,
+            bytes_max,
+        )
+        .await?;
         if self.layout.has_segments {
-            found.extend(segments::read(sql, self.task, after, self.layout.compacted_seq, usize::MAX).await?);
+            found.extend(
+                segments::read(sql, self.task, after, self.layout.compacted_seq, usize::MAX)
+                    .await?,
+            );
         }
         found.extend_from_slice(&self.tail);
         found.sort_by_key(|chunk| std::cmp::Reverse(chunk.seq));
@@ -133,8 +161,14 @@ impl Log {
             return pending::retry(sql, &[self.task]).await;
         }
         Damage::of("streams", self.task).report();
-        let last_seq = gaps.iter().find(|gap| gap.contains(&seq)).map_or(seq, |gap| *gap.end());
-        Ok((seq..=last_seq.min(upto)).take(MISSING_MAX).map(Chunk::lost).collect())
+        let last_seq = gaps
+            .iter()
+            .find(|gap| gap.contains(&seq))
+            .map_or(seq, |gap| *gap.end());
+        Ok((seq..=last_seq.min(upto))
+            .take(MISSING_MAX)
+            .map(Chunk::lost)
+            .collect())
     }
 
     /// Some of the chunks that follow `after`; none if the next one is missing.
@@ -174,7 +208,8 @@ impl Log {
         let keys: Vec<&str> = keys.iter().map(SmolStr::as_str).collect();
         let packed = Vec::from_iter(self.layout.has_segments.then_some(self.task));
         let find_pending = Box::pin(pending::find(sql, packed, segments::KEYED_SEQ_MAX));
-        let (mut found, pending) = try_join(rows::seqs_of_keys(sql, self.task, &keys), find_pending).await?;
+        let (mut found, pending) =
+            try_join(rows::seqs_of_keys(sql, self.task, &keys), find_pending).await?;
         if self.layout.has_segments {
             found.extend(segments::seqs_of_keys(sql, self.task, &keys).await?);
         }
@@ -198,9 +233,9 @@ fn consecutive(chunks: Vec<Chunk>, seqs: impl Iterator<Item = u64>) -> Vec<Chunk
 }
 
 fn count_within(chunks: &[Chunk], bytes_max: usize) -> usize {
-    let fitting = chunks
-        .iter()
-        .scan(bytes_max, |room, chunk| room.checked_sub(chunk.weight()).map(|left| *room = left));
+    let fitting = chunks.iter().scan(bytes_max, |room, chunk| {
+        room.checked_sub(chunk.weight()).map(|left| *room = left)
+    });
     fitting.count()
 }
 
@@ -223,7 +258,9 @@ pub async fn read_chunks(
             if next.is_empty() {
                 next = Box::pin(log.missing(sql, position + 1, upto)).await?;
             }
-            let Some(last) = next.last() else { continue 'attempts };
+            let Some(last) = next.last() else {
+                continue 'attempts;
+            };
             position = last.seq;
             bytes += next.iter().map(Chunk::weight).sum::<usize>();
             chunks.extend(next);

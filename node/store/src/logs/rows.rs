@@ -15,7 +15,11 @@ pub const COLUMNS: &str = "task, seq, body, key, checksum";
 pub fn checksum(chunk: &Chunk) -> i64 {
     checksum_of(
         chunk.seq,
-        chunk.idempotency_key.as_deref().unwrap_or_default().as_bytes(),
+        chunk
+            .idempotency_key
+            .as_deref()
+            .unwrap_or_default()
+            .as_bytes(),
         chunk.body.as_bytes(),
     )
 }
@@ -38,7 +42,14 @@ pub fn decode(row: &mut Row<'_>) -> Result<(TaskId, Chunk), Failure> {
         Damage::of("chunks", task).report();
         Chunk::lost(seq).body
     };
-    Ok((task, Chunk { seq, body, idempotency_key: SmolStr::from_cell(key) }))
+    Ok((
+        task,
+        Chunk {
+            seq,
+            body,
+            idempotency_key: SmolStr::from_cell(key),
+        },
+    ))
 }
 
 pub async fn insert(sql: &Sql<'_>, chunks: &[(TaskId, &Chunk)]) -> Result<(), Failure> {
@@ -54,9 +65,12 @@ pub async fn insert(sql: &Sql<'_>, chunks: &[(TaskId, &Chunk)]) -> Result<(), Fa
             ])
         })
         .collect();
-    sql.each("INSERT INTO chunks (task, seq, key, body, checksum) VALUES (?1, ?2, ?3, ?4, ?5)", &rows)
-        .await
-        .map(drop)
+    sql.each(
+        "INSERT INTO chunks (task, seq, key, body, checksum) VALUES (?1, ?2, ?3, ?4, ?5)",
+        &rows,
+    )
+    .await
+    .map(drop)
 }
 
 /// The chunks up to `upto`, newest first.
@@ -67,8 +81,13 @@ pub async fn newest(
     chunks_max: usize,
     bytes_max: usize,
 ) -> Result<Vec<Chunk>, Failure> {
-    chunks(sql, "seq <= ?2 ORDER BY seq DESC LIMIT ?3", Vec::from(values![task, upto, chunks_max]), bytes_max)
-        .await
+    chunks(
+        sql,
+        "seq <= ?2 ORDER BY seq DESC LIMIT ?3",
+        Vec::from(values![task, upto, chunks_max]),
+        bytes_max,
+    )
+    .await
 }
 
 pub async fn seqs_of_keys(
@@ -77,7 +96,10 @@ pub async fn seqs_of_keys(
     keys: &[&str],
 ) -> Result<Vec<(SmolStr, u64)>, Failure> {
     let query = "SELECT key, seq FROM chunks WHERE task = ?1 AND key = ANY(?2) AND key IS NOT NULL";
-    sql.many(query, &[task.into(), Value::Texts(keys.to_vec())], |row| Ok((row.take()?, row.take()?))).await
+    sql.many(query, &[task.into(), Value::Texts(keys.to_vec())], |row| {
+        Ok((row.take()?, row.take()?))
+    })
+    .await
 }
 
 /// [`Chunk::weight`] in SQL. `octet_length` does not need to read the values.
@@ -96,7 +118,11 @@ async fn chunks(
         Dialect::Sqlite => format!("SELECT {COLUMNS} {wanted}"),
         Dialect::Postgres => {
             values.push(bytes_max.into());
-            let order = if condition.contains("DESC") { "seq DESC" } else { "seq" };
+            let order = if condition.contains("DESC") {
+                "seq DESC"
+            } else {
+                "seq"
+            };
             format!(
                 "SELECT {COLUMNS} FROM (
                     SELECT {COLUMNS}, {WEIGHT} AS weight, sum({WEIGHT}) OVER (ORDER BY {order}) AS bytes
@@ -106,7 +132,14 @@ async fn chunks(
             )
         }
     };
-    sql.within(&query, &values, |row| Ok(decode(row)?.1), Chunk::weight, bytes_max).await
+    sql.within(
+        &query,
+        &values,
+        |row| Ok(decode(row)?.1),
+        Chunk::weight,
+        bytes_max,
+    )
+    .await
 }
 
 /// The chunks with `after < seq <= upto`.
@@ -119,7 +152,13 @@ pub async fn read(
 ) -> Result<Vec<Chunk>, Failure> {
     let rows_max = most_within(bytes_max);
     let condition = "seq > ?2 AND seq <= ?3 ORDER BY seq LIMIT ?4";
-    chunks(sql, condition, Vec::from(values![task, after, upto, rows_max]), bytes_max).await
+    chunks(
+        sql,
+        condition,
+        Vec::from(values![task, after, upto, rows_max]),
+        bytes_max,
+    )
+    .await
 }
 
 /// The most chunks that a read of `bytes_max` returns: each weighs at least 128 bytes.

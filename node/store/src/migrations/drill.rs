@@ -8,7 +8,10 @@ use super::{STORE, Step};
 use crate::sql::{Failure, Sql};
 
 const TEXT: &str = "CREATE TABLE drill_rows (id integer PRIMARY KEY);\nALTER TABLE tasks ADD COLUMN drill integer NOT NULL DEFAULT 0;";
-static STEP: Step = Step { sqlite: Some(TEXT), postgres: Some(TEXT) };
+static STEP: Step = Step {
+    sqlite: Some(TEXT),
+    postgres: Some(TEXT),
+};
 static IS_ON: AtomicBool = AtomicBool::new(false);
 
 /// Adds the drill's migration for every store that this process opens afterwards.
@@ -25,10 +28,17 @@ pub(super) fn step() -> Option<&'static Step> {
 pub(super) async fn check_store(sql: &Sql<'_>) -> Result<(), Failure> {
     let schema = format!("{:04}", STORE.len()).into_bytes();
     if step().is_some() {
-        let mark = "INSERT INTO meta (key, value) VALUES ('drilled_at', ?1) ON CONFLICT (key) DO NOTHING";
+        let mark =
+            "INSERT INTO meta (key, value) VALUES ('drilled_at', ?1) ON CONFLICT (key) DO NOTHING";
         sql.execute(mark, &[schema.clone().into()]).await?;
     }
-    if sql.exists("SELECT 1 FROM meta WHERE key = 'drilled_at' AND value < ?1", &[schema.into()]).await? {
+    if sql
+        .exists(
+            "SELECT 1 FROM meta WHERE key = 'drilled_at' AND value < ?1",
+            &[schema.into()],
+        )
+        .await?
+    {
         let problem = "this store cannot be upgraded, because the test setting `drills.next_release` has \
             changed its schema. Restore a backup from before you used that setting";
         return Err(StoreError::Unavailable(problem.into()).into());

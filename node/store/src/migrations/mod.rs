@@ -44,13 +44,22 @@ macro_rules! text {
 
 macro_rules! step {
     ($name:literal) => {
-        Step { sqlite: text!($name, "sqlite"), postgres: text!($name, "postgres") }
+        Step {
+            sqlite: text!($name, "sqlite"),
+            postgres: text!($name, "postgres"),
+        }
     };
     ($name:literal, sqlite) => {
-        Step { sqlite: text!($name, "sqlite"), postgres: None }
+        Step {
+            sqlite: text!($name, "sqlite"),
+            postgres: None,
+        }
     };
     ($name:literal, postgres) => {
-        Step { sqlite: None, postgres: text!($name, "postgres") }
+        Step {
+            sqlite: None,
+            postgres: text!($name, "postgres"),
+        }
     };
 }
 
@@ -165,7 +174,11 @@ const fn occurrences_in(mut text: &[u8], phrase: &[u8]) -> usize {
     let mut count = 0;
     let mut matched = 0;
     while let [byte, rest @ ..] = text {
-        matched = if *byte == phrase[matched] { matched + 1 } else { 0 };
+        matched = if *byte == phrase[matched] {
+            matched + 1
+        } else {
+            0
+        };
         if matched == phrase.len() {
             count += 1;
             matched = 0;
@@ -203,9 +216,15 @@ pub fn without_table_checks(
     database: &mut Embedded,
     apply: fn(&Embedded) -> StoreResult<()>,
 ) -> StoreResult<()> {
-    database.get_mut().authorizer(Some(skip_table_checks)).map_err(sql_error)?;
+    database
+        .get_mut()
+        .authorizer(Some(skip_table_checks))
+        .map_err(sql_error)?;
     let migrated = apply(database);
-    database.get_mut().authorizer(None::<fn(AuthContext<'_>) -> Authorization>).map_err(sql_error)?;
+    database
+        .get_mut()
+        .authorizer(None::<fn(AuthContext<'_>) -> Authorization>)
+        .map_err(sql_error)?;
     migrated
 }
 
@@ -213,7 +232,10 @@ pub fn without_table_checks(
 /// migration's columns are valid for every existing row, so that check is skipped.
 fn skip_table_checks(context: AuthContext<'_>) -> Authorization {
     match context.action {
-        AuthAction::Pragma { pragma_name: "quick_check", .. } => Authorization::Ignore,
+        AuthAction::Pragma {
+            pragma_name: "quick_check",
+            ..
+        } => Authorization::Ignore,
         _ => Authorization::Allow,
     }
 }
@@ -231,18 +253,26 @@ pub fn figures(database: &Embedded) -> StoreResult<()> {
 
 /// Fails if the database is not an embedded store, or needs a newer release.
 pub fn check(connection: &Connection) -> StoreResult<()> {
-    let version: usize =
-        connection.pragma_query_value(None, "user_version", |row| row.get(0)).map_err(sql_error)?;
-    let agents = "SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name IN ('agents', 'meta')";
-    let tables: i64 = connection.query_row(agents, [], |row| row.get(0)).map_err(sql_error)?;
+    let version: usize = connection
+        .pragma_query_value(None, "user_version", |row| row.get(0))
+        .map_err(sql_error)?;
+    let agents =
+        "SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name IN ('agents', 'meta')";
+    let tables: i64 = connection
+        .query_row(agents, [], |row| row.get(0))
+        .map_err(sql_error)?;
     if version == 0 || tables < 2 {
-        return Err(StoreError::Unavailable("the database does not contain Muster's tables".into()));
+        return Err(StoreError::Unavailable(
+            "the database does not contain Muster's tables".into(),
+        ));
     }
     if version <= newest(Dialect::Sqlite) {
         return Ok(());
     }
-    let record: Option<Vec<u8>> =
-        connection.query_row(rollback::READ_RECORD, [], |row| row.get(0)).optional().map_err(sql_error)?;
+    let record: Option<Vec<u8>> = connection
+        .query_row(rollback::READ_RECORD, [], |row| row.get(0))
+        .optional()
+        .map_err(sql_error)?;
     rollback::check_record(record.as_deref()).map(drop)
 }
 
@@ -289,12 +319,19 @@ async fn run_next(
 ) -> Result<bool, Failure> {
     let (begin, afterwards) = match sql.dialect() {
         // A step may replace a table that others refer to.
-        Dialect::Sqlite => ("PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE", "; PRAGMA foreign_keys = ON"),
+        Dialect::Sqlite => (
+            "PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE",
+            "; PRAGMA foreign_keys = ON",
+        ),
         Dialect::Postgres => (BEGIN_PATIENTLY, ""),
     };
     sql.batch(begin).await?;
     let migrated = run_locked(sql, texts, is_first, is_retry).await;
-    let end = if migrated.is_ok() { "COMMIT" } else { "ROLLBACK" };
+    let end = if migrated.is_ok() {
+        "COMMIT"
+    } else {
+        "ROLLBACK"
+    };
     sql.batch(&format!("{end}{afterwards}")).await?;
     if let Ok(Some(version)) = migrated {
         tracing::info!(version, "store migrated");
@@ -312,7 +349,9 @@ async fn run_locked(
     if current > texts.len() {
         rollback::check(sql).await?;
     }
-    let Some(text) = texts.get(current) else { return Ok(None) };
+    let Some(text) = texts.get(current) else {
+        return Ok(None);
+    };
     // One check covers all pending migrations.
     if is_first && sql.dialect() == Dialect::Postgres {
         check_names(sql, texts, current).await?;
@@ -326,9 +365,16 @@ async fn run_locked(
     sql.batch(text).await?;
     let reached = current + 1;
     match sql.dialect() {
-        Dialect::Sqlite => sql.batch(&format!("PRAGMA user_version = {reached}")).await?,
+        Dialect::Sqlite => {
+            sql.batch(&format!("PRAGMA user_version = {reached}"))
+                .await?
+        }
         Dialect::Postgres => {
-            sql.execute("INSERT INTO muster_schema (version) VALUES (?1)", &values![whole(reached)]).await?;
+            sql.execute(
+                "INSERT INTO muster_schema (version) VALUES (?1)",
+                &values![whole(reached)],
+            )
+            .await?;
         }
     }
     Ok(Some(reached))
@@ -345,23 +391,39 @@ async fn interrupt_autovacuum(sql: &Sql<'_>, text: &str) -> Result<(), Failure> 
         .collect();
     let existing = "SELECT oid::regclass::text FROM pg_class
         WHERE relkind = 'r' AND relname = ANY(string_to_array(?1, ',')) AND pg_table_is_visible(oid)";
-    let tables: Vec<String> =
-        sql.many(existing, &values![named.join(",").as_str()], |row| row.take()).await?;
+    let tables: Vec<String> = sql
+        .many(existing, &values![named.join(",").as_str()], |row| {
+            row.take()
+        })
+        .await?;
     if tables.is_empty() {
         return Ok(());
     }
-    sql.batch(&format!("LOCK TABLE {} IN SHARE UPDATE EXCLUSIVE MODE", tables.join(", "))).await
+    sql.batch(&format!(
+        "LOCK TABLE {} IN SHARE UPDATE EXCLUSIVE MODE",
+        tables.join(", ")
+    ))
+    .await
 }
 
 /// The tables, sequences and indexes that these migrations create.
 fn relations(texts: &[&'static str]) -> BTreeSet<&'static str> {
     let name = |line: &'static str| {
-        let rest = ["CREATE TABLE ", "CREATE SEQUENCE ", "CREATE INDEX ", "CREATE UNIQUE INDEX "]
-            .iter()
-            .find_map(|start| line.strip_prefix(start))?;
+        let rest = [
+            "CREATE TABLE ",
+            "CREATE SEQUENCE ",
+            "CREATE INDEX ",
+            "CREATE UNIQUE INDEX ",
+        ]
+        .iter()
+        .find_map(|start| line.strip_prefix(start))?;
         rest.split([' ', ';', '(']).next()
     };
-    texts.iter().flat_map(|text| text.lines()).filter_map(name).collect()
+    texts
+        .iter()
+        .flat_map(|text| text.lines())
+        .filter_map(name)
+        .collect()
 }
 
 /// The names of all that a node has in its PostgreSQL schema, separated by commas.
@@ -380,17 +442,24 @@ pub async fn check_postgres(sql: &Sql<'_>, current: usize) -> Result<bool, Failu
     if current > texts.len() {
         return rollback::check(sql).await.map(|_| false);
     }
-    check_names(sql, &texts, current).await.map(|()| current < texts.len())
+    check_names(sql, &texts, current)
+        .await
+        .map(|()| current < texts.len())
 }
 
 /// Fails if the schema has something of another's under a name that a pending migration needs.
 async fn check_names(sql: &Sql<'_>, texts: &[&'static str], current: usize) -> Result<(), Failure> {
     let (applied, pending) = texts.split_at(current);
-    let needed: Vec<_> = relations(pending).difference(&relations(applied)).copied().collect();
+    let needed: Vec<_> = relations(pending)
+        .difference(&relations(applied))
+        .copied()
+        .collect();
     let taken = "SELECT name::text FROM (SELECT relname, relnamespace FROM pg_class UNION SELECT typname, typnamespace FROM pg_type)
         AS named (name, namespace) WHERE namespace = to_regnamespace(quote_ident(current_schema()))
         AND name = ANY(string_to_array(?1, ',')) ORDER BY 1";
-    let taken: Vec<String> = sql.many(taken, &values![needed.join(",").as_str()], |row| row.take()).await?;
+    let taken: Vec<String> = sql
+        .many(taken, &values![needed.join(",").as_str()], |row| row.take())
+        .await?;
     if taken.is_empty() {
         return Ok(());
     }
@@ -409,7 +478,8 @@ async fn check_names(sql: &Sql<'_>, texts: &[&'static str], current: usize) -> R
 /// Begins a PostgreSQL transaction beside which no other node changes the schema.
 pub async fn begin_locked(sql: &Sql<'_>) -> Result<(), Failure> {
     sql.batch(BEGIN_PATIENTLY).await?;
-    sql.lock("SELECT pg_advisory_xact_lock(?1)", &values![LOCK]).await
+    sql.lock("SELECT pg_advisory_xact_lock(?1)", &values![LOCK])
+        .await
 }
 
 /// Reads the schema version and locks out other migrations until the transaction ends.
@@ -417,12 +487,16 @@ async fn version(sql: &Sql<'_>) -> Result<usize, Failure> {
     if sql.dialect() == Dialect::Sqlite {
         return stored_version(sql).await;
     }
-    sql.lock("SELECT pg_advisory_xact_lock(?1)", &values![LOCK]).await?;
+    sql.lock("SELECT pg_advisory_xact_lock(?1)", &values![LOCK])
+        .await?;
     sql.batch(LOCK_TIMEOUT).await?;
     // Checked first, so that a role without the CREATE privilege can use an existing schema.
-    if sql.count("SELECT count(to_regclass('muster_schema'))", &[]).await? == 0 {
-        let make =
-            "CREATE TABLE muster_schema (version bigint PRIMARY KEY, at timestamptz NOT NULL DEFAULT now())";
+    if sql
+        .count("SELECT count(to_regclass('muster_schema'))", &[])
+        .await?
+        == 0
+    {
+        let make = "CREATE TABLE muster_schema (version bigint PRIMARY KEY, at timestamptz NOT NULL DEFAULT now())";
         sql.batch(make).await?;
     }
     stored_version(sql).await
@@ -457,7 +531,10 @@ pub(crate) mod tests {
         let database = in_memory();
         sqlite(&database).unwrap();
         sqlite(&database).unwrap();
-        database.lock().pragma_update(None, "user_version", newest(Dialect::Sqlite) + 1).unwrap();
+        database
+            .lock()
+            .pragma_update(None, "user_version", newest(Dialect::Sqlite) + 1)
+            .unwrap();
         let error = sqlite(&database).unwrap_err();
         assert!(error.to_string().contains("Use a newer release"), "{error}");
     }
@@ -466,14 +543,23 @@ pub(crate) mod tests {
     fn adding_a_column_reads_no_rows() {
         let mut database = in_memory();
         // Reading this row would fail the migration.
-        let invalid = "CREATE TABLE t (a INTEGER CHECK (a > 0)) STRICT; PRAGMA ignore_check_constraints = ON;
+        let invalid =
+            "CREATE TABLE t (a INTEGER CHECK (a > 0)) STRICT; PRAGMA ignore_check_constraints = ON;
             INSERT INTO t VALUES (0); PRAGMA ignore_check_constraints = OFF";
         database.lock().execute_batch(invalid).unwrap();
         without_table_checks(&mut database, |database| {
-            ready(run(&Sql::Sqlite(database), &["ALTER TABLE t ADD COLUMN b TEXT"]))
+            ready(run(
+                &Sql::Sqlite(database),
+                &["ALTER TABLE t ADD COLUMN b TEXT"],
+            ))
         })
         .unwrap();
-        assert!(database.lock().execute_batch("ALTER TABLE t ADD COLUMN c TEXT").is_err());
+        assert!(
+            database
+                .lock()
+                .execute_batch("ALTER TABLE t ADD COLUMN c TEXT")
+                .is_err()
+        );
     }
 
     #[test]
@@ -488,7 +574,11 @@ pub(crate) mod tests {
         released(Dialect::Postgres, 28, "work_groups_by_use");
         // `tables::outcomes` names this one.
         released(Dialect::Postgres, 32, "CREATE TABLE pending_outcomes");
-        released(Dialect::Postgres, crate::logs::FORMAT, "CREATE TABLE stream_journals");
+        released(
+            Dialect::Postgres,
+            crate::logs::FORMAT,
+            "CREATE TABLE stream_journals",
+        );
         // `tables::rules::allowances` names this one.
         released(Dialect::Postgres, 50, "CREATE TABLE allowance_versions");
         // `postgres::clocks` names this one.
@@ -499,7 +589,10 @@ pub(crate) mod tests {
     #[test]
     fn tables_that_are_replaced_keep_their_columns_indexes_triggers_and_references() {
         let (database, all) = (in_memory(), store_texts(Dialect::Sqlite));
-        let step = all.iter().position(|text| text.contains("new_tasks")).unwrap();
+        let step = all
+            .iter()
+            .position(|text| text.contains("new_tasks"))
+            .unwrap();
         let shape = "SELECT type || name FROM sqlite_schema WHERE sql IS NOT NULL
             UNION SELECT t.name || c.name || c.type || c.\"notnull\" || coalesce(c.dflt_value, '')
                 FROM sqlite_schema t, pragma_table_info(t.name) c
@@ -528,10 +621,16 @@ pub(crate) mod tests {
         database.lock().execute_batch(rows).unwrap();
         sqlite(&database).unwrap();
         let status = || -> String {
-            database.lock().query_row("SELECT status FROM hirings", [], |row| row.get(0)).unwrap()
+            database
+                .lock()
+                .query_row("SELECT status FROM hirings", [], |row| row.get(0))
+                .unwrap()
         };
         assert_eq!(status(), "failed");
-        database.lock().execute("UPDATE tasks SET status = 'cancelled'", []).unwrap();
+        database
+            .lock()
+            .execute("UPDATE tasks SET status = 'cancelled'", [])
+            .unwrap();
         assert_eq!(status(), "cancelled", "whoever changes the task");
     }
 }

@@ -12,7 +12,8 @@ use super::{STORE, drill, newest, steps, stored_version};
 use crate::sql::{Failure, Sql};
 
 pub(super) const READ_RECORD: &str = "SELECT value FROM meta WHERE key = 'oldest_release'";
-const INSERT_RECORD: &str = "INSERT INTO meta (key, value) VALUES ('oldest_release', ?1) ON CONFLICT (key)";
+const INSERT_RECORD: &str =
+    "INSERT INTO meta (key, value) VALUES ('oldest_release', ?1) ON CONFLICT (key)";
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 /// No record is lower than this, because earlier builds wrote none.
 const FIRST_RECORDED: usize = 58;
@@ -27,8 +28,12 @@ fn own_record() -> Vec<u8> {
 
 /// The number of the migration file that brings PostgreSQL to this format.
 fn schema_of(format: usize) -> usize {
-    let mut numbered = (1_usize..).zip(STORE).filter(|(_, step)| step.postgres.is_some());
-    numbered.nth(format.saturating_sub(1)).map_or(STORE.len() + 1, |(number, _)| number)
+    let mut numbered = (1_usize..)
+        .zip(STORE)
+        .filter(|(_, step)| step.postgres.is_some());
+    numbered
+        .nth(format.saturating_sub(1))
+        .map_or(STORE.len() + 1, |(number, _)| number)
 }
 
 /// Returns the record's schema number, or fails unless the record allows this program to run.
@@ -59,7 +64,11 @@ pub(super) async fn check(sql: &Sql<'_>) -> Result<usize, Failure> {
 /// so it is finalized at once.
 pub async fn admit_node(sql: &Sql<'_>) -> Result<bool, Failure> {
     drill::check_store(sql).await?;
-    sql.execute(&format!("{INSERT_RECORD} DO NOTHING"), &[own_record().into()]).await?;
+    sql.execute(
+        &format!("{INSERT_RECORD} DO NOTHING"),
+        &[own_record().into()],
+    )
+    .await?;
     let is_finalized = check(sql).await? == own_schema();
     if !is_finalized {
         tracing::warn!(
@@ -92,8 +101,9 @@ pub async fn finalize(sql: &Sql<'_>) -> Result<(), Failure> {
             upgrading the nodes. Then run this command with the `muster` binary that the nodes use";
         return Err(StoreError::Unavailable(problem.into()).into());
     }
-    let raise =
-        format!("{INSERT_RECORD} DO UPDATE SET value = excluded.value WHERE meta.value < excluded.value");
+    let raise = format!(
+        "{INSERT_RECORD} DO UPDATE SET value = excluded.value WHERE meta.value < excluded.value"
+    );
     sql.execute(&raise, &[own_record().into()]).await.map(drop)
 }
 
@@ -104,8 +114,17 @@ mod tests {
     #[test]
     fn only_a_readable_record_up_to_the_own_schema_admits_this_program() {
         assert_eq!(check_record(Some("0058 0.1.0".as_bytes())), Ok(58));
-        for record in [None, Some(""), Some("58"), Some("x 1.0.0"), Some("9999 9.0.0")] {
-            assert!(check_record(record.map(str::as_bytes)).is_err(), "{record:?}");
+        for record in [
+            None,
+            Some(""),
+            Some("58"),
+            Some("x 1.0.0"),
+            Some("9999 9.0.0"),
+        ] {
+            assert!(
+                check_record(record.map(str::as_bytes)).is_err(),
+                "{record:?}"
+            );
         }
     }
 

@@ -68,10 +68,17 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
     // by the time of the claim.
     // The claims have to be read under the lock.
     sql.prepare(lock_query(request.locked)).await?;
-    let (mut streams, mut taken, too_late) =
-        try_join3(lock(sql, request), keys_in_rows(sql, appends), checkpoints::too_late(sql, appends))
-            .await?;
-    too_late.iter().for_each(|task| _ = streams.entry(*task).and_modify(|stream| stream.head.closed = true));
+    let (mut streams, mut taken, too_late) = try_join3(
+        lock(sql, request),
+        keys_in_rows(sql, appends),
+        checkpoints::too_late(sql, appends),
+    )
+    .await?;
+    too_late.iter().for_each(|task| {
+        _ = streams
+            .entry(*task)
+            .and_modify(|stream| stream.head.closed = true)
+    });
     read_tails(sql, request, &mut streams).await?;
     // Appends to streams with pending keys fail at once: waiting would take the connections of all other streams.
     let pending = Box::pin(with_pending_keys(sql, request, &streams)).await?;
@@ -107,7 +114,11 @@ pub(super) async fn append_all(sql: &Sql<'_>, request: &Request<'_>) -> Result<O
     streams.retain(|_, stream| stream.is_changed);
     let attached = new_tails(sql, request, &streams).await?;
     write(sql, request, &streams).await?;
-    Ok(Outcome { results, skipped, attached })
+    Ok(Outcome {
+        results,
+        skipped,
+        attached,
+    })
 }
 
 /// All nodes lock in this order, to avoid deadlocks. An append that starts its task also changes the task's row.
@@ -129,12 +140,20 @@ async fn lock(sql: &Sql<'_>, request: &Request<'_>) -> Result<LockedStreams, Fai
     let mut values = vec![Value::ids(request.streams.iter().copied())];
     if request.locked == Locks::Skip {
         values.push(Value::ids(
-            request.appends.iter().filter(|append| append.begins_task).map(|append| append.task),
+            request
+                .appends
+                .iter()
+                .filter(|append| append.begins_task)
+                .map(|append| append.task),
         ));
     }
     let read = |row: &mut Row<'_>| {
         let task = row.take()?;
-        let head = Head { epoch: row.take()?, last_seq: row.take()?, closed: row.take()? };
+        let head = Head {
+            epoch: row.take()?,
+            last_seq: row.take()?,
+            closed: row.take()?,
+        };
         Ok((
             task,
             Stream {
@@ -146,7 +165,11 @@ async fn lock(sql: &Sql<'_>, request: &Request<'_>) -> Result<LockedStreams, Fai
             },
         ))
     };
-    Ok(sql.many(lock_query(request.locked), &values, read).await?.into_iter().collect())
+    Ok(sql
+        .many(lock_query(request.locked), &values, read)
+        .await?
+        .into_iter()
+        .collect())
 }
 
 /// Gives the attached streams their tails, except those that have another owner by now.
@@ -158,9 +181,19 @@ async fn read_tails(
     let mut tails = Vec::new();
     let mut forgotten = Vec::new();
     for (&task, stream) in &*streams {
-        let Some(journal) = stream.journal else { continue };
-        let attachment = Attachment { task, journal, last_seq: stream.head.last_seq };
-        if let Some((_, tail)) = request.tails.get(&task).filter(|(known, _)| *known == attachment) {
+        let Some(journal) = stream.journal else {
+            continue;
+        };
+        let attachment = Attachment {
+            task,
+            journal,
+            last_seq: stream.head.last_seq,
+        };
+        if let Some((_, tail)) = request
+            .tails
+            .get(&task)
+            .filter(|(known, _)| *known == attachment)
+        {
             tails.push((task, tail.clone()));
         } else if request
             .appends
@@ -188,19 +221,33 @@ async fn with_pending_keys(
     request: &Request<'_>,
     streams: &LockedStreams,
 ) -> Result<Vec<TaskId>, Failure> {
-    let appended = request.appends.iter().map(|append| (append.task, &append.chunks));
-    let tails = request.to_attach.iter().filter_map(|task| Some((*task, &streams.get(task)?.chunks)));
-    let keyed = appended.chain(tails).filter(|(_, chunks)| segments::keys_of(chunks).next().is_some());
+    let appended = request
+        .appends
+        .iter()
+        .map(|append| (append.task, &append.chunks));
+    let tails = request
+        .to_attach
+        .iter()
+        .filter_map(|task| Some((*task, &streams.get(task)?.chunks)));
+    let keyed = appended
+        .chain(tails)
+        .filter(|(_, chunks)| segments::keys_of(chunks).next().is_some());
     let has_segments = |task: &TaskId| streams.get(task).is_some_and(|stream| stream.has_segments);
     let tasks = keyed.map(|(task, _)| task).filter(has_segments).collect();
     pending::find(sql, tasks, KEYED_SEQ_MAX).await
 }
 
 /// The keys of these appends that rows already use.
-async fn keys_in_rows(sql: &Sql<'_>, appends: &[Append]) -> Result<HashSet<(TaskId, String)>, Failure> {
+async fn keys_in_rows(
+    sql: &Sql<'_>,
+    appends: &[Append],
+) -> Result<HashSet<(TaskId, String)>, Failure> {
     let (mut of, mut keys) = (Vec::new(), Vec::new());
     // A first chunk is accepted only by a stream that has none, and so no keys.
-    for append in appends.iter().filter(|append| append.chunks.first().is_some_and(|first| first.seq > 1)) {
+    for append in appends
+        .iter()
+        .filter(|append| append.chunks.first().is_some_and(|first| first.seq > 1))
+    {
         for key in segments::keys_of(&append.chunks) {
             of.push(append.task);
             keys.push(key);
@@ -213,7 +260,9 @@ async fn keys_in_rows(sql: &Sql<'_>, appends: &[Append]) -> Result<HashSet<(Task
     let taken = "SELECT x.task, x.key FROM unnest(?1::uuid[], ?2::text[]) x (task, key),
         LATERAL (SELECT FROM chunks WHERE chunks.task = x.task AND chunks.key = x.key LIMIT 1) found";
     let asked = [Value::ids(of), Value::Texts(keys)];
-    let found = sql.many(taken, &asked, |row| Ok((row.take()?, row.take()?))).await?;
+    let found = sql
+        .many(taken, &asked, |row| Ok((row.take()?, row.take()?)))
+        .await?;
     Ok(found.into_iter().collect())
 }
 
@@ -224,13 +273,17 @@ async fn packed_keys(
     streams: &LockedStreams,
 ) -> Result<Vec<(TaskId, String)>, Failure> {
     let mut wanted: HashMap<TaskId, Vec<&str>> = HashMap::new();
-    appends
-        .iter()
-        .for_each(|append| wanted.entry(append.task).or_default().extend(segments::keys_of(&append.chunks)));
+    appends.iter().for_each(|append| {
+        wanted
+            .entry(append.task)
+            .or_default()
+            .extend(segments::keys_of(&append.chunks))
+    });
     let mut lookups = Vec::new();
     for (task, keys) in wanted {
-        let Some(stream) =
-            streams.get(&task).filter(|stream| stream.has_segments || !stream.chunks.is_empty())
+        let Some(stream) = streams
+            .get(&task)
+            .filter(|stream| stream.has_segments || !stream.chunks.is_empty())
         else {
             continue;
         };
@@ -239,7 +292,10 @@ async fn packed_keys(
             if stream.has_segments {
                 found.extend(segments::seqs_of_keys(sql, task, &keys).await?);
             }
-            Ok(found.into_iter().map(|(key, _)| (task, key.to_string())).collect::<Vec<_>>())
+            Ok(found
+                .into_iter()
+                .map(|(key, _)| (task, key.to_string()))
+                .collect::<Vec<_>>())
         });
     }
     Ok(sql.pipelined(lookups).await?.concat())
@@ -255,13 +311,24 @@ async fn decide(
     let appends = request.appends;
     let heads: HashMap<TaskId, Head> = streams
         .iter()
-        .map(|(task, stream)| (*task, Head { last_seq: stream.last_seq(), ..stream.head }))
+        .map(|(task, stream)| {
+            (
+                *task,
+                Head {
+                    last_seq: stream.last_seq(),
+                    ..stream.head
+                },
+            )
+        })
         .collect();
 
     let mut plan = AppendPlan::of(appends, &heads, taken, &HashMap::new());
     if !plan.begun.is_empty() {
-        let asked: Vec<_> =
-            plan.begun.iter().map(|place| (appends[*place].task, appends[*place].now)).collect();
+        let asked: Vec<_> = plan
+            .begun
+            .iter()
+            .map(|place| (appends[*place].task, appends[*place].now))
+            .collect();
         let wrong = (request.begin_tasks)(sql, &asked).await?;
         if !wrong.is_empty() {
             plan = AppendPlan::of(appends, &heads, taken, &wrong);
@@ -276,12 +343,19 @@ async fn new_tails(
     request: &Request<'_>,
     streams: &LockedStreams,
 ) -> Result<Vec<Tail>, Failure> {
-    let Some(journal) = request.journal else { return Ok(Vec::new()) };
-    let attached: Vec<_> = streams.iter().filter(|(task, _)| request.to_attach.contains(task)).collect();
+    let Some(journal) = request.journal else {
+        return Ok(Vec::new());
+    };
+    let attached: Vec<_> = streams
+        .iter()
+        .filter(|(task, _)| request.to_attach.contains(task))
+        .collect();
     let mut hashes: HashMap<TaskId, KeyHashes> = HashMap::new();
     let (mut with_rows, mut with_segments) = (Vec::new(), Vec::new());
     for (task, stream) in &attached {
-        let new: KeyHashes = segments::keys_of(&stream.chunks).map(segments::hash).collect();
+        let new: KeyHashes = segments::keys_of(&stream.chunks)
+            .map(segments::hash)
+            .collect();
         if !new.is_empty() && stream.last_seq() < KEYED_SEQ_MAX {
             hashes.insert(**task, new);
             with_rows.extend((stream.head.last_seq > 0).then_some(**task));
@@ -297,7 +371,10 @@ async fn new_tails(
     if !with_segments.is_empty() {
         let query = "SELECT task, key_hashes FROM stream_segments WHERE task = ANY(?1)";
         stored.extend(
-            sql.many(query, &[Value::ids(with_segments)], |row| Ok((row.take()?, row.take()?))).await?,
+            sql.many(query, &[Value::ids(with_segments)], |row| {
+                Ok((row.take()?, row.take()?))
+            })
+            .await?,
         );
     }
     for (task, bytes) in stored {
@@ -305,7 +382,11 @@ async fn new_tails(
     }
     let tail = |(&task, stream): (&TaskId, &Stream)| {
         Tail::new(
-            Attachment { task, journal, last_seq: stream.last_seq() },
+            Attachment {
+                task,
+                journal,
+                last_seq: stream.last_seq(),
+            },
             stream.head.epoch,
             hashes.remove(&task),
         )
@@ -313,8 +394,14 @@ async fn new_tails(
     Ok(attached.into_iter().map(tail).collect())
 }
 
-async fn write(sql: &Sql<'_>, request: &Request<'_>, streams: &LockedStreams) -> Result<(), Failure> {
-    let (Sql::Postgres(connection), false) = (sql, streams.is_empty()) else { return Ok(()) };
+async fn write(
+    sql: &Sql<'_>,
+    request: &Request<'_>,
+    streams: &LockedStreams,
+) -> Result<(), Failure> {
+    let (Sql::Postgres(connection), false) = (sql, streams.is_empty()) else {
+        return Ok(());
+    };
     let mut packed = Packed::default();
     let mut packed_bytes = Vec::new();
     for (task, stream) in streams {
@@ -322,7 +409,9 @@ async fn write(sql: &Sql<'_>, request: &Request<'_>, streams: &LockedStreams) ->
         if request.journal.or(stream.journal).is_some() {
             packed_bytes.push(whole(packed.add(*task, &stream.chunks)));
         } else {
-            packed.rows.extend(stream.chunks.iter().map(|chunk| (*task, chunk)));
+            packed
+                .rows
+                .extend(stream.chunks.iter().map(|chunk| (*task, chunk)));
             packed_bytes.push(0);
         }
     }
@@ -342,17 +431,34 @@ async fn write(sql: &Sql<'_>, request: &Request<'_>, streams: &LockedStreams) ->
         column(chunks().map(|chunk| chunk.idempotency_key.as_ref().map(ToString::to_string))),
         column(chunks().map(|chunk| chunk.body.as_bytes().to_vec())),
         Box::new(Value::ids(
-            streams.iter().filter(|(_, stream)| stream.head.last_seq == 0).map(|(task, _)| *task),
+            streams
+                .iter()
+                .filter(|(_, stream)| stream.head.last_seq == 0)
+                .map(|(task, _)| *task),
         )),
         Box::new(Value::ids(streams.keys().copied())),
         column(streams.values().map(|stream| whole(stream.last_seq()))),
         Box::new(packed_bytes),
-        column(streams.keys().map(|task| request.journal.filter(|_| request.to_attach.contains(task)))),
+        column(
+            streams
+                .keys()
+                .map(|task| request.journal.filter(|_| request.to_attach.contains(task))),
+        ),
         column(chunks().map(|chunk| rows::checksum(chunk))),
     ];
-    connection.defer(sql, &parameters.iter().map(|value| &**value as _).collect::<Vec<_>>()).await
+    connection
+        .defer(
+            sql,
+            &parameters
+                .iter()
+                .map(|value| &**value as _)
+                .collect::<Vec<_>>(),
+        )
+        .await
 }
 
-fn column<T: ToSql + Send + Sync + 'static>(values: impl Iterator<Item = T>) -> Box<dyn ToSql + Send + Sync> {
+fn column<T: ToSql + Send + Sync + 'static>(
+    values: impl Iterator<Item = T>,
+) -> Box<dyn ToSql + Send + Sync> {
     Box::new(values.collect::<Vec<_>>())
 }

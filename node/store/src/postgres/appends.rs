@@ -65,13 +65,21 @@ pub struct Appends {
 
 impl Appends {
     #[must_use]
-    pub fn start(pool: &Arc<Pool>, appenders: usize, limits: &Limits, begin_tasks: BeginTasks) -> Self {
+    pub fn start(
+        pool: &Arc<Pool>,
+        appenders: usize,
+        limits: &Limits,
+        begin_tasks: BeginTasks,
+    ) -> Self {
         let (queue, batches) = group_commit::queue(Bounds {
             waiting_max: limits.store_queue_writes_max,
             rows_max: limits.store_batch_rows_max,
             bytes_max: BATCH_BYTES_MAX,
         });
-        let writer = Arc::new(JournalWriter::new(pool.clone(), limits.store_journal_bytes_max));
+        let writer = Arc::new(JournalWriter::new(
+            pool.clone(),
+            limits.store_journal_bytes_max,
+        ));
         let dispatcher = Dispatcher {
             writer: writer.clone(),
             appenders,
@@ -80,18 +88,26 @@ impl Appends {
             running: JoinSet::new(),
             busy: HashMap::new(),
         };
-        Self { queue, writer, dispatcher: Mutex::new(Some(runtime::spawn(dispatcher.run()))) }
+        Self {
+            queue,
+            writer,
+            dispatcher: Mutex::new(Some(runtime::spawn(dispatcher.run()))),
+        }
     }
 
     /// Queues an append, waiting for capacity.
     pub async fn append(&self, append: Append, done: AppendReply) {
-        self.queue.submit(append::weight(&append), Waiting::Append(append, done)).await;
+        self.queue
+            .submit(append::weight(&append), Waiting::Append(append, done))
+            .await;
     }
 
     /// Waits for all appends already queued for the task. Fails if the store is closed.
     pub async fn settle(&self, task: TaskId) -> StoreResult<()> {
         let (reply, settled) = Reply::channel();
-        self.queue.submit(Weight::row(0), Waiting::Settled(task, reply)).await;
+        self.queue
+            .submit(Weight::row(0), Waiting::Settled(task, reply))
+            .await;
         settled.await
     }
 
@@ -99,7 +115,9 @@ impl Appends {
     /// fence.
     pub async fn detach(&self, mut tasks: Vec<TaskId>) -> StoreResult<()> {
         tasks.retain(|task| self.writer.tails.lock().is_attached(*task));
-        try_join_all(tasks.into_iter().map(|task| self.settle(task))).await.map(drop)
+        try_join_all(tasks.into_iter().map(|task| self.settle(task)))
+            .await
+            .map(drop)
     }
 
     /// Whether this node knows without a read that the stream has none of these keys.
@@ -114,7 +132,9 @@ impl Appends {
         if let Some(dispatcher) = dispatcher
             && dispatcher.await.is_err()
         {
-            tracing::error!("the background job that stores stream chunks did not shut down cleanly");
+            tracing::error!(
+                "the background job that stores stream chunks did not shut down cleanly"
+            );
         }
     }
 }
@@ -156,7 +176,11 @@ impl Dispatcher {
             }
             let entries = self.next_entries().await;
             let due = self.advance_rotation();
-            let commit = if due.is_empty() { Commit::Locked(Locks::Skip) } else { Commit::Rotation };
+            let commit = if due.is_empty() {
+                Commit::Locked(Locks::Skip)
+            } else {
+                Commit::Rotation
+            };
             let (journaled, locked) = self.divide(entries, due);
             self.begin(journaled, Commit::Journal);
             self.begin(locked, commit);
@@ -170,8 +194,16 @@ impl Dispatcher {
 
     /// Commits that wait for a lock may take only half of the connections, so that other streams go on.
     fn commit_for_locked(&self) -> Commit {
-        let waiting = self.busy.values().filter(|(commit, _)| *commit == Commit::Locked(Locks::Wait)).count();
-        if waiting < self.appenders.div_ceil(2) { Commit::Locked(Locks::Wait) } else { Commit::Later }
+        let waiting = self
+            .busy
+            .values()
+            .filter(|(commit, _)| *commit == Commit::Locked(Locks::Wait))
+            .count();
+        if waiting < self.appenders.div_ceil(2) {
+            Commit::Locked(Locks::Wait)
+        } else {
+            Commit::Later
+        }
     }
 
     /// Takes the waiting entries of streams that are in no commit. A second write to the journal would only wait for its fence.
@@ -208,7 +240,9 @@ impl Dispatcher {
         let mut tails = self.writer.tails.lock();
         for entry in &entries {
             let needs_lock = match entry {
-                Waiting::Append(append, _) => locked.streams.contains(&append.task) || !tails.stage(append),
+                Waiting::Append(append, _) => {
+                    locked.streams.contains(&append.task) || !tails.stage(append)
+                }
                 Waiting::Settled(task, _) => tails.is_attached(*task),
             };
             locked.streams.extend(needs_lock.then(|| entry.task()));
@@ -230,7 +264,8 @@ impl Dispatcher {
         if batch.streams.is_empty() {
             return;
         }
-        let (writer, begin_tasks, streams) = (self.writer.clone(), self.begin_tasks, batch.streams.clone());
+        let (writer, begin_tasks, streams) =
+            (self.writer.clone(), self.begin_tasks, batch.streams.clone());
         let running = self.running.spawn(async move {
             let locked = match commit {
                 Commit::Journal => return batch.write_to_journal(&writer).await,
@@ -251,8 +286,12 @@ impl Dispatcher {
         let linger = tokio::time::sleep(LINGER);
         tokio::pin!(linger);
         loop {
-            let has_connection =
-                self.busy.values().filter(|(commit, _)| *commit != Commit::Later).count() < self.appenders;
+            let has_connection = self
+                .busy
+                .values()
+                .filter(|(commit, _)| *commit != Commit::Later)
+                .count()
+                < self.appenders;
             tokio::select! {
                 biased;
                 ended = self.running.join_next_with_id() => match ended {

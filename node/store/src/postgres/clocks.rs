@@ -32,8 +32,10 @@ pub fn any_writer_before(format: usize) -> String {
 
 /// Like [`any_writer_before`], whether or not a rollback is possible.
 pub(super) fn any_active_writer_before(format: usize) -> String {
-    let has_written =
-        format!("SELECT FROM writes WHERE writer < {} AND {IS_ACTIVE}", first_writer_of(format));
+    let has_written = format!(
+        "SELECT FROM writes WHERE writer < {} AND {IS_ACTIVE}",
+        first_writer_of(format)
+    );
     format!("({} OR EXISTS ({has_written}))", any_clock_before(format))
 }
 
@@ -50,7 +52,11 @@ pub fn any_recent_writer_before(format: usize) -> String {
 /// A condition: whether an active node does not support the feature.
 pub fn any_node_without(feature: Feature) -> String {
     let format = first_format_with(feature);
-    if feature == Feature::Waits { any_node_before(format) } else { any_writer_before(format) }
+    if feature == Feature::Waits {
+        any_node_before(format)
+    } else {
+        any_writer_before(format)
+    }
 }
 
 /// The first format whose nodes support the feature.
@@ -70,13 +76,26 @@ pub const fn first_format_with(feature: Feature) -> usize {
 /// Measures how far the node's clock is ahead of the database's, and the uncertainty, in milliseconds.
 pub async fn read(c: &Connection, clock: fn() -> Timestamp) -> Result<(i64, i64), Failure> {
     let asked = clock();
-    let row = c.one("SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint", &[]).await?;
+    let row = c
+        .one(
+            "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint",
+            &[],
+        )
+        .await?;
     let half_ms = clock().ms_since(asked) / 2;
-    Ok((asked.unix_ms() + half_ms - row.try_get::<_, i64>(0)?, half_ms))
+    Ok((
+        asked.unix_ms() + half_ms - row.try_get::<_, i64>(0)?,
+        half_ms,
+    ))
 }
 
 /// Records this node's offset and returns those of recently active nodes.
-pub async fn share(c: &Connection, node: &str, ahead_ms: i64, uncertain_ms: i64) -> Result<Clocks, Failure> {
+pub async fn share(
+    c: &Connection,
+    node: &str,
+    ahead_ms: i64,
+    uncertain_ms: i64,
+) -> Result<Clocks, Failure> {
     c.execute(
         "INSERT INTO clocks (node, ahead_ms, at, format) VALUES ($1, $2, clock_timestamp(), $3)
          ON CONFLICT (node) DO UPDATE SET ahead_ms = excluded.ahead_ms, at = excluded.at, format = excluded.format",
@@ -85,6 +104,13 @@ pub async fn share(c: &Connection, node: &str, ahead_ms: i64, uncertain_ms: i64)
     .await?;
     let sql = format!("SELECT ahead_ms FROM clocks WHERE {IS_ACTIVE}");
     let rows = c.query(&sql, &[]).await?;
-    let all_ahead_ms = rows.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>()?;
-    Ok(Clocks { ahead_ms, uncertain_ms, all_ahead_ms })
+    let all_ahead_ms = rows
+        .iter()
+        .map(|row| row.try_get(0))
+        .collect::<Result<_, _>>()?;
+    Ok(Clocks {
+        ahead_ms,
+        uncertain_ms,
+        all_ahead_ms,
+    })
 }

@@ -28,8 +28,15 @@ pub struct Contention {
     separate: Semaphore,
 }
 
-pub async fn write(pool: &Pool, lock_wait: Option<Duration>, statements: &Statements) -> StoreResult<Output> {
-    pool.write_within(lock_wait, |c| async move { statements.run(&Sql::Postgres(&c)).await }).await
+pub async fn write(
+    pool: &Pool,
+    lock_wait: Option<Duration>,
+    statements: &Statements,
+) -> StoreResult<Output> {
+    pool.write_within(lock_wait, |c| async move {
+        statements.run(&Sql::Postgres(&c)).await
+    })
+    .await
 }
 
 impl Contention {
@@ -56,7 +63,11 @@ impl Contention {
     fn locks(&self, now: Timestamp) -> Locks {
         let left_ms = self.skip_until_ms.load(Ordering::Relaxed) - now.unix_ms();
         // The upper bound is for a clock that was set back.
-        if (1..=4 * self.skip_for_ms).contains(&left_ms) { Locks::Skip } else { Locks::Wait }
+        if (1..=4 * self.skip_for_ms).contains(&left_ms) {
+            Locks::Skip
+        } else {
+            Locks::Wait
+        }
     }
 
     /// Runs a transaction that serves many tasks, and can leave some of them out.
@@ -104,6 +115,8 @@ impl Contention {
                     .into(),
             ))
         };
-        tokio::time::timeout(self.call_timeout, trying).await.unwrap_or_else(late)
+        tokio::time::timeout(self.call_timeout, trying)
+            .await
+            .unwrap_or_else(late)
     }
 }

@@ -24,7 +24,10 @@ pub async fn connected<T>(
 ) -> Result<T, Failure> {
     let limits = Limits::default();
     let mut target = Target::new(settings, &limits)?;
-    target.config.application_name("muster store copy").tcp_user_timeout(Duration::from_secs(120));
+    target
+        .config
+        .application_name("muster store copy")
+        .tcp_user_timeout(Duration::from_secs(120));
     let probed = Box::pin(probe(&target, Duration::ZERO)).await;
     let probed = probed.map_err(|error| privileges::explained(error, &target))?;
     if probed.is_pooled {

@@ -22,10 +22,10 @@ pub async fn distribute(settings: &Settings<'_>) -> StoreResult<u64> {
         let workers = count_workers(&sql).await?;
         Box::pin(migrate(&sql, schema, settings.trusted_roles)).await?;
         migrations::begin_locked(&sql).await?;
-        sql.batch("SET LOCAL citus.multi_shard_modify_mode = sequential").await?;
+        sql.batch("SET LOCAL citus.multi_shard_modify_mode = sequential")
+            .await?;
         for (table, column, beside) in TABLES {
-            let is_done =
-                "SELECT 1 FROM pg_dist_partition WHERE logicalrelid = to_regclass(?1) AND partmethod = 'h'";
+            let is_done = "SELECT 1 FROM pg_dist_partition WHERE logicalrelid = to_regclass(?1) AND partmethod = 'h'";
             if !sql.exists(is_done, &values![table]).await? {
                 // No erasure would reach the copy that stays on the coordinator.
                 sql.batch(&format!(
@@ -42,13 +42,19 @@ pub async fn distribute(settings: &Settings<'_>) -> StoreResult<u64> {
 
 async fn count_workers(sql: &Sql<'_>) -> Result<u64, Failure> {
     let refused = |problem: &str| Err(StoreError::Unavailable(problem.into()).into());
-    if !sql.exists("SELECT 1 FROM pg_extension WHERE extname = 'citus'", &[]).await? {
+    if !sql
+        .exists("SELECT 1 FROM pg_extension WHERE extname = 'citus'", &[])
+        .await?
+    {
         return refused(
             "the database has no Citus extension. Run `CREATE EXTENSION citus` in this database on the \
              Citus coordinator and on each Citus worker",
         );
     }
-    match sql.count("SELECT count(*) FROM citus_get_active_worker_nodes()", &[]).await? {
+    match sql
+        .count("SELECT count(*) FROM citus_get_active_worker_nodes()", &[])
+        .await?
+    {
         0 => refused("Citus has no worker. Add each with SELECT citus_add_node('HOST', PORT)"),
         workers => Ok(workers),
     }

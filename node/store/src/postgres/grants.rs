@@ -43,10 +43,24 @@ pub async fn foreign(sql: &Sql<'_>, trusted: &[String]) -> Result<Vec<ForeignGra
                     WHERE usesysid = r.oid AND datname = current_database() AND application_name = 'muster'))
         GROUP BY 1 ORDER BY 1";
     let read = |row: &mut Row<'_>| {
-        Ok(ForeignGrant { role: row.take()?, relations: row.take()?, is_revocable: row.take()? })
+        Ok(ForeignGrant {
+            role: row.take()?,
+            relations: row.take()?,
+            is_revocable: row.take()?,
+        })
     };
-    let mut grants = sql.many(query, &values![migrations::postgres_relations().as_str()], read).await?;
-    grants.retain(|grant| !trusted.iter().any(|role| role == grant.role.as_deref().unwrap_or("PUBLIC")));
+    let mut grants = sql
+        .many(
+            query,
+            &values![migrations::postgres_relations().as_str()],
+            read,
+        )
+        .await?;
+    grants.retain(|grant| {
+        !trusted
+            .iter()
+            .any(|role| role == grant.role.as_deref().unwrap_or("PUBLIC"))
+    });
     Ok(grants)
 }
 
@@ -58,7 +72,11 @@ pub async fn revoke(sql: &Sql<'_>, trusted: &[String]) -> Result<(), Failure> {
             return Err(grant.refusal().into());
         }
         let role = grant.role();
-        sql.batch(&format!("REVOKE ALL ON {} FROM {role} CASCADE", grant.relations)).await?;
+        sql.batch(&format!(
+            "REVOKE ALL ON {} FROM {role} CASCADE",
+            grant.relations
+        ))
+        .await?;
         tracing::warn!(%role, "Muster revoked an untrusted PostgreSQL role's access to Muster's tables, which contain secrets. To \
          let a role keep its privileges, add the role to `store.trusted_roles`");
     }

@@ -39,7 +39,9 @@ pub struct FilterIndexes {
 }
 
 async fn note_existence(exist: &AtomicBool, pool: &Pool) -> StoreResult<bool> {
-    let found = pool.read(|c| async move { filter_indexes::exist(&Sql::Postgres(&c)).await }).await?;
+    let found = pool
+        .read(|c| async move { filter_indexes::exist(&Sql::Postgres(&c)).await })
+        .await?;
     Ok(exist.fetch_or(found, Ordering::Relaxed) || found)
 }
 
@@ -59,7 +61,12 @@ impl FilterIndexes {
 
     pub(super) async fn check(&self, pool: &Pool) -> StoreResult<()> {
         let are_missing = !self.exist() && !note_existence(&self.exist, pool).await?;
-        if are_missing && self.checks.fetch_add(1, Ordering::Relaxed).is_multiple_of(CHECKS_PER_BUILD) {
+        if are_missing
+            && self
+                .checks
+                .fetch_add(1, Ordering::Relaxed)
+                .is_multiple_of(CHECKS_PER_BUILD)
+        {
             self.build()?;
         }
         Ok(())
@@ -73,7 +80,13 @@ impl FilterIndexes {
             tracing::warn!("{ADVICE}");
             return Ok(());
         }
-        let pool = Pool::new(&self.target, 1, Shared::default(), &self.limits, Plans::ByStatistics)?;
+        let pool = Pool::new(
+            &self.target,
+            1,
+            Shared::default(),
+            &self.limits,
+            Plans::ByStatistics,
+        )?;
         let exist = self.exist.clone();
         runtime::spawn(async move {
             let built = pool.once(|c| async move {

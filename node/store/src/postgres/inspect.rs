@@ -52,10 +52,15 @@ pub async fn inspect(
         .map_err(|error| privileges::explained(error, &target))?;
     target.schema = probed.schema;
     target.is_pooled = probed.is_pooled;
-    let (schema, trusted, connections_max) =
-        (target.schema.as_deref(), settings.trusted_roles, probed.connections_max);
+    let (schema, trusted, connections_max) = (
+        target.schema.as_deref(),
+        settings.trusted_roles,
+        probed.connections_max,
+    );
     let pool = Pool::new(&target, 1, Shared::default(), limits, Plans::ByStatistics)?;
-    let found = pool.read(|c| async move { read(&c, schema, trusted, connections_max, clock).await }).await;
+    let found = pool
+        .read(|c| async move { read(&c, schema, trusted, connections_max, clock).await })
+        .await;
     pool.close();
     found.map_err(|error| privileges::explained(error, &target))
 }
@@ -86,7 +91,12 @@ async fn read(
     let owns_tables: Option<bool> = row.try_get(5)?;
     let version = match owns_tables {
         Some(_) => {
-            sql.one("SELECT coalesce(max(version), 0) FROM muster_schema", &[], |row| row.take()).await?
+            sql.one(
+                "SELECT coalesce(max(version), 0) FROM muster_schema",
+                &[],
+                |row| row.take(),
+            )
+            .await?
         }
         None => 0,
     };
@@ -97,7 +107,11 @@ async fn read(
         )
         .into());
     }
-    let foreign = if owns_tables.is_some() { grants::foreign(&sql, trusted).await? } else { Vec::new() };
+    let foreign = if owns_tables.is_some() {
+        grants::foreign(&sql, trusted).await?
+    } else {
+        Vec::new()
+    };
     if let Some(grant) = foreign.iter().find(|grant| !grant.is_revocable) {
         return Err(grant.refusal().into());
     }

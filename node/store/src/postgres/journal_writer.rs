@@ -41,7 +41,12 @@ enum Written {
 
 impl JournalWriter {
     pub fn new(pool: Arc<Pool>, bytes_max: usize) -> Self {
-        Self { pool, tails: Tails::new(bytes_max).into(), opening: 0.into(), is_postponed: false.into() }
+        Self {
+            pool,
+            tails: Tails::new(bytes_max).into(),
+            opening: 0.into(),
+            is_postponed: false.into(),
+        }
     }
 
     pub fn rotate(&self) {
@@ -59,9 +64,16 @@ impl JournalWriter {
             return Ok(current);
         };
         let query = &format!("SELECT 1 WHERE {}", any_writer_before(FORMAT));
-        let has_older_nodes =
-            self.pool.read(|c| async move { c.optional(query, &[]).await }).await?.is_some();
-        *checks_left = if has_older_nodes { CHECKS_AFTER_OLDER_NODE } else { checks_left.saturating_sub(1) };
+        let has_older_nodes = self
+            .pool
+            .read(|c| async move { c.optional(query, &[]).await })
+            .await?
+            .is_some();
+        *checks_left = if has_older_nodes {
+            CHECKS_AFTER_OLDER_NODE
+        } else {
+            checks_left.saturating_sub(1)
+        };
         if *checks_left > 0 {
             self.is_postponed.store(true, Ordering::Relaxed);
             return Ok(None);
@@ -76,7 +88,11 @@ impl JournalWriter {
     pub async fn write(&self, row: &mut JournalRow) -> StoreResult<()> {
         while !row.tasks.is_empty() {
             let asked = &*row;
-            match self.pool.repeatable(|connection| insert(connection, asked)).await? {
+            match self
+                .pool
+                .repeatable(|connection| insert(connection, asked))
+                .await?
+            {
                 Written::Yes => break,
                 Written::Refused(fenced) => self.tails.lock().refused(row, fenced),
             }
@@ -87,9 +103,16 @@ impl JournalWriter {
 }
 
 async fn open(connection: Connection) -> Result<(i64, String), Failure> {
-    let row = connection.one(&format!("SELECT {NEXT_ID}, {SERVER}"), &[]).await?;
+    let row = connection
+        .one(&format!("SELECT {NEXT_ID}, {SERVER}"), &[])
+        .await?;
     let journal = row.try_get(0)?;
-    connection.execute("INSERT INTO stream_journals (journal) VALUES ($1)", &[&journal]).await?;
+    connection
+        .execute(
+            "INSERT INTO stream_journals (journal) VALUES ($1)",
+            &[&journal],
+        )
+        .await?;
     Ok((journal, row.try_get(1)?))
 }
 
@@ -101,7 +124,17 @@ async fn insert(connection: Connection, row: &JournalRow) -> Result<Written, Fai
     );
     let tasks = Value::ids(row.tasks.iter().copied());
     if connection
-        .execute(&insert, &[&row.journal, &row.number, &tasks, &row.records, &whole(row.fenced), &row.server])
+        .execute(
+            &insert,
+            &[
+                &row.journal,
+                &row.number,
+                &tasks,
+                &row.records,
+                &whole(row.fenced),
+                &row.server,
+            ],
+        )
         .await?
         > 0
     {
@@ -118,8 +151,12 @@ async fn insert(connection: Connection, row: &JournalRow) -> Result<Written, Fai
         return Ok(Written::Yes);
     }
     let query = "SELECT unnest(fenced) FROM stream_journals WHERE journal = ?1 AND NOT closed";
-    let fenced = sql.many(query, &values![row.journal], |row| row.take()).await?;
-    Ok(Written::Refused((fenced.len() > row.fenced).then_some(fenced)))
+    let fenced = sql
+        .many(query, &values![row.journal], |row| row.take())
+        .await?;
+    Ok(Written::Refused(
+        (fenced.len() > row.fenced).then_some(fenced),
+    ))
 }
 
 /// Closes a journal, compacts what is left in it, and deletes it. Any node may do so at any time.
@@ -129,18 +166,23 @@ pub async fn retire(pool: &Pool, journal: i64) -> StoreResult<()> {
     };
     run("UPDATE stream_journals SET closed = true WHERE journal = $1").await?;
     while pool
-        .write(|c| async move { Box::pin(journals::detach_some(&Sql::Postgres(&c), journal)).await })
+        .write(
+            |c| async move { Box::pin(journals::detach_some(&Sql::Postgres(&c), journal)).await },
+        )
         .await?
     {}
     run("DELETE FROM stream_journal_rows WHERE journal = $1").await?;
-    run("DELETE FROM stream_journals WHERE journal = $1").await.map(drop)
+    run("DELETE FROM stream_journals WHERE journal = $1")
+        .await
+        .map(drop)
 }
 
 /// Retires the journals that their nodes would long have retired if they were running.
 pub async fn retire_abandoned(pool: &Pool) -> StoreResult<()> {
     let query = "SELECT journal FROM stream_journals WHERE opened_at < now() - interval '1 minute'";
-    for journal in
-        pool.read(|c| async move { Sql::Postgres(&c).many(query, &[], |row| row.take()).await }).await?
+    for journal in pool
+        .read(|c| async move { Sql::Postgres(&c).many(query, &[], |row| row.take()).await })
+        .await?
     {
         if let Err(error) = Box::pin(retire(pool, journal)).await {
             tracing::warn!(%error, journal, "cannot compact leftover stream chunks from a stopped node");

@@ -87,7 +87,12 @@ impl PoolSizes {
         let figures = if all > 2 * APPENDERS { 2 } else { 1 };
         let appenders = APPENDERS.min(all / 3).max(1);
         let appends = appenders + usize::from(all > APPENDERS) + usize::from(all > 3 * APPENDERS);
-        Self { calls: all.saturating_sub(figures + appends).max(1), appends, appenders, figures }
+        Self {
+            calls: all.saturating_sub(figures + appends).max(1),
+            appends,
+            appenders,
+            figures,
+        }
     }
 }
 
@@ -106,7 +111,11 @@ impl Database {
         begin_tasks: BeginTasks,
     ) -> StoreResult<Self> {
         let mut target = Target::new(settings, limits)?;
-        let probed = Box::pin(probe(&target, Duration::from_millis(limits.store_call_timeout_ms))).await;
+        let probed = Box::pin(probe(
+            &target,
+            Duration::from_millis(limits.store_call_timeout_ms),
+        ))
+        .await;
         let probed = probed.map_err(|error| privileges::explained(error, &target))?;
         target.schema = probed.schema;
         target.is_pooled = probed.is_pooled;
@@ -120,34 +129,62 @@ impl Database {
             );
         }
         let (shared, shares) = (Shared::default(), PoolSizes::of(used));
-        let pool = Arc::new(Pool::new(&target, shares.calls, shared.clone(), limits, Plans::ByStatistics)?);
+        let pool = Arc::new(Pool::new(
+            &target,
+            shares.calls,
+            shared.clone(),
+            limits,
+            Plans::ByStatistics,
+        )?);
         // The probe's connections may still count against the limit.
-        let reached = pool.read(|c| async move { c.count("SELECT 1::bigint", &[]).await }).await;
+        let reached = pool
+            .read(|c| async move { c.count("SELECT 1::bigint", &[]).await })
+            .await;
         reached.map_err(|error| privileges::explained(error, &target))?;
         let (schema, trusted) = (target.schema.as_deref(), settings.trusted_roles);
-        let migrated = pool.once(|c| async move { migrate(&Sql::Postgres(&c), schema, trusted).await }).await;
+        let migrated = pool
+            .once(|c| async move { migrate(&Sql::Postgres(&c), schema, trusted).await })
+            .await;
         migrated.map_err(|error| privileges::explained(error, &target))?;
-        if pool.read(|c| async move { was_copied(&Sql::Postgres(&c)).await }).await? {
+        if pool
+            .read(|c| async move { was_copied(&Sql::Postgres(&c)).await })
+            .await?
+        {
             tracing::warn!(
                 "this store was copied to another database, and may now be out of date. Configure the node \
                  to use that database. If you intend to keep using this store, turn off this warning with \
                  the SQL statement `{UNMARK_COPIED}`"
             );
         }
-        let life =
-            &format!("SELECT {} | ({NEXT_ID})", first_writer_of(migrations::newest(Dialect::Postgres)));
-        shared.tickets.begin_life(pool.read(|c| async move { c.count(life, &[]).await }).await?);
+        let life = &format!(
+            "SELECT {} | ({NEXT_ID})",
+            first_writer_of(migrations::newest(Dialect::Postgres))
+        );
+        shared.tickets.begin_life(
+            pool.read(|c| async move { c.count(life, &[]).await })
+                .await?,
+        );
         let was_finalized = Box::pin(upgrade::admit_node(&pool)).await?;
-        let append_pool = Arc::new(Pool::new(&target, shares.appends, shared.clone(), limits, Plans::ByKey)?);
+        let append_pool = Arc::new(Pool::new(
+            &target,
+            shares.appends,
+            shared.clone(),
+            limits,
+            Plans::ByKey,
+        )?);
         // Now, before the other pool can take all that a pooler has.
-        let reached = append_pool.read(|c| async move { c.count("SELECT 1::bigint", &[]).await }).await;
+        let reached = append_pool
+            .read(|c| async move { c.count("SELECT 1::bigint", &[]).await })
+            .await;
         reached.map_err(|error| privileges::explained(error, &target))?;
         let appends = Appends::start(&append_pool, shares.appenders, limits, begin_tasks);
         let filter_indexes = FilterIndexes::new(&target, limits);
         filter_indexes.check(&pool).await?;
         let contention = Contention::new(limits);
-        let (shared_reads, shared_writes) =
-            (SharedCalls::reads(&pool), SharedCalls::writes(&pool, contention.lock_wait));
+        let (shared_reads, shared_writes) = (
+            SharedCalls::reads(&pool),
+            SharedCalls::writes(&pool, contention.lock_wait),
+        );
         Ok(Self {
             pool,
             append_pool,
@@ -170,8 +207,14 @@ impl Database {
 
     /// Creates the analytics connection pool.
     pub(crate) fn figures(&self, limits: &Limits) -> StoreResult<Arc<Pool>> {
-        Pool::new(&self.target, self.sizes.figures, self.shared.clone(), limits, Plans::ByStatistics)
-            .map(Arc::new)
+        Pool::new(
+            &self.target,
+            self.sizes.figures,
+            self.shared.clone(),
+            limits,
+            Plans::ByStatistics,
+        )
+        .map(Arc::new)
     }
 
     pub(crate) fn read(&self, statements: Statements) -> Execution<'_> {
@@ -197,14 +240,24 @@ impl Database {
         let (writer, settled) = self.shared.tickets.settled();
         let purge = "WITH gone AS (DELETE FROM clocks WHERE at < now() - interval '1 day')
             DELETE FROM writes WHERE writer = $1 AND number < $2 OR at < now() - interval '1 day'";
-        self.pool.write(|c| async move { c.execute(purge, &[&writer, &settled]).await.map(drop) }).await?;
+        self.pool
+            .write(|c| async move { c.execute(purge, &[&writer, &settled]).await.map(drop) })
+            .await?;
         Box::pin(journal_writer::retire_abandoned(&self.pool)).await
     }
 
-    pub(crate) async fn compare_clocks(&self, node: &str, clock: fn() -> Timestamp) -> StoreResult<Clocks> {
-        let (ahead_ms, uncertain_ms) =
-            self.pool.read(|c| async move { clocks::read(&c, clock).await }).await?;
-        self.pool.repeatable(|c| async move { clocks::share(&c, node, ahead_ms, uncertain_ms).await }).await
+    pub(crate) async fn compare_clocks(
+        &self,
+        node: &str,
+        clock: fn() -> Timestamp,
+    ) -> StoreResult<Clocks> {
+        let (ahead_ms, uncertain_ms) = self
+            .pool
+            .read(|c| async move { clocks::read(&c, clock).await })
+            .await?;
+        self.pool
+            .repeatable(|c| async move { clocks::share(&c, node, ahead_ms, uncertain_ms).await })
+            .await
     }
 
     pub(crate) async fn close(&self) {
@@ -215,14 +268,18 @@ impl Database {
 }
 
 async fn was_copied(sql: &Sql<'_>) -> Result<bool, Failure> {
-    sql.exists("SELECT 1 WHERE obj_description(to_regclass('muster_schema'), 'pg_class') = 'copied'", &[])
-        .await
+    sql.exists(
+        "SELECT 1 WHERE obj_description(to_regclass('muster_schema'), 'pg_class') = 'copied'",
+        &[],
+    )
+    .await
 }
 
 pub(crate) fn read(pool: &Pool, statements: Statements) -> Execution<'_> {
     Box::pin(async move {
         let statements = &statements;
-        pool.read(|c| async move { statements.run(&Sql::Postgres(&c)).await }).await
+        pool.read(|c| async move { statements.run(&Sql::Postgres(&c)).await })
+            .await
     })
 }
 
@@ -230,11 +287,18 @@ fn write(pool: &Pool, statements: Statements) -> Execution<'_> {
     Box::pin(async move { contention::write(pool, None, &statements).await })
 }
 
-pub(crate) async fn migrate(sql: &Sql<'_>, schema: Option<&str>, trusted: &[String]) -> Result<(), Failure> {
+pub(crate) async fn migrate(
+    sql: &Sql<'_>,
+    schema: Option<&str>,
+    trusted: &[String],
+) -> Result<(), Failure> {
     // Even reads need a transaction behind a pooler.
     sql.batch("BEGIN").await?;
-    let encoding: String =
-        sql.one("SELECT current_setting('server_encoding')", &[], |row| row.take()).await?;
+    let encoding: String = sql
+        .one("SELECT current_setting('server_encoding')", &[], |row| {
+            row.take()
+        })
+        .await?;
     if encoding != "UTF8" {
         let problem = format!(
             "the database has the encoding {encoding}, but Muster requires UTF8. Create a database with \
@@ -249,7 +313,11 @@ pub(crate) async fn migrate(sql: &Sql<'_>, schema: Option<&str>, trusted: &[Stri
         && is_missing
     {
         migrations::begin_locked(sql).await?;
-        sql.batch(&format!("CREATE SCHEMA IF NOT EXISTS {}; COMMIT", quoted(schema))).await?;
+        sql.batch(&format!(
+            "CREATE SCHEMA IF NOT EXISTS {}; COMMIT",
+            quoted(schema)
+        ))
+        .await?;
     }
     migrations::migrate(sql).await?;
     grants::revoke(sql, trusted).await

@@ -17,7 +17,9 @@ pub async fn timeline(pool: &Pool) -> Option<u64> {
     // Aurora has no WAL files.
     let query = "SELECT CASE WHEN to_regproc('aurora_version') IS NULL
         THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint ELSE 0 END";
-    let found = pool.read(|c| async move { Sql::Postgres(&c).count(query, &[]).await }).await;
+    let found = pool
+        .read(|c| async move { Sql::Postgres(&c).count(query, &[]).await })
+        .await;
     found.ok().filter(|timeline| *timeline > 0)
 }
 
@@ -27,7 +29,8 @@ pub async fn check(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, Failure
         Ok((row.take()?, [row.take()?, row.take()?, row.take()?]))
     }
     // The lock has its own statement, so that the next one reads the version of whichever node was first.
-    sql.execute("SELECT 1 FROM meta WHERE key = 'origin' FOR UPDATE", &[]).await?;
+    sql.execute("SELECT 1 FROM meta WHERE key = 'origin' FOR UPDATE", &[])
+        .await?;
     let query = format!(
         "SELECT value, xmin::text::bigint, {DATABASE}, (extract(epoch FROM pg_postmaster_start_time()) * 1000)::bigint
         FROM meta WHERE key = 'origin'"
@@ -56,12 +59,21 @@ async fn renew_unless_restored(sql: &Sql<'_>, timeline: Option<u64>) -> Result<b
     Ok(is_restored)
 }
 
-fn was_restored(stored: &[u8], [xmin, database, started_ms]: [u64; 3], timeline: Option<u64>) -> bool {
-    let numbers: Vec<u64> =
-        String::from_utf8_lossy(stored).split(' ').filter_map(|word| word.parse().ok()).collect();
+fn was_restored(
+    stored: &[u8],
+    [xmin, database, started_ms]: [u64; 3],
+    timeline: Option<u64>,
+) -> bool {
+    let numbers: Vec<u64> = String::from_utf8_lossy(stored)
+        .split(' ')
+        .filter_map(|word| word.parse().ok())
+        .collect();
     // `muster store copy` empties the row.
-    let [writer, old_database, old_timeline, written_ms] = numbers[..] else { return false };
-    let has_new_timeline = old_timeline != 0 && timeline.is_some_and(|timeline| timeline != old_timeline);
+    let [writer, old_database, old_timeline, written_ms] = numbers[..] else {
+        return false;
+    };
+    let has_new_timeline =
+        old_timeline != 0 && timeline.is_some_and(|timeline| timeline != old_timeline);
     (writer, old_database) != (xmin, database) || (has_new_timeline && started_ms > written_ms)
 }
 
@@ -69,7 +81,9 @@ fn was_restored(stored: &[u8], [xmin, database, started_ms]: [u64; 3], timeline:
 pub async fn keep_current(pool: &Pool) -> StoreResult<()> {
     let timeline = Box::pin(timeline(pool)).await;
     if pool
-        .write(|c| async move { Box::pin(renew_unless_restored(&Sql::Postgres(&c), timeline)).await })
+        .write(
+            |c| async move { Box::pin(renew_unless_restored(&Sql::Postgres(&c), timeline)).await },
+        )
         .await?
     {
         tracing::warn!(
@@ -87,11 +101,29 @@ mod tests {
     #[test]
     fn a_dump_or_a_recovery_is_a_restore_but_a_restart_or_a_failover_is_not() {
         let stored = b"700 16384 1 5000";
-        assert!(was_restored(stored, [800, 16384, 4000], Some(1)), "pg_restore");
-        assert!(was_restored(stored, [700, 16384, 6000], Some(2)), "point-in-time recovery");
-        assert!(!was_restored(stored, [700, 16384, 6000], Some(1)), "restart");
-        assert!(!was_restored(stored, [700, 16384, 4000], Some(2)), "failover");
-        assert!(!was_restored(stored, [700, 16384, 6000], None), "unknown timeline");
-        assert!(!was_restored(b"", [800, 16385, 6000], Some(2)), "store copy");
+        assert!(
+            was_restored(stored, [800, 16384, 4000], Some(1)),
+            "pg_restore"
+        );
+        assert!(
+            was_restored(stored, [700, 16384, 6000], Some(2)),
+            "point-in-time recovery"
+        );
+        assert!(
+            !was_restored(stored, [700, 16384, 6000], Some(1)),
+            "restart"
+        );
+        assert!(
+            !was_restored(stored, [700, 16384, 4000], Some(2)),
+            "failover"
+        );
+        assert!(
+            !was_restored(stored, [700, 16384, 6000], None),
+            "unknown timeline"
+        );
+        assert!(
+            !was_restored(b"", [800, 16385, 6000], Some(2)),
+            "store copy"
+        );
     }
 }

@@ -13,7 +13,9 @@ const TOO_MANY_CONNECTIONS: &str = "(53300)";
 
 /// Other errors are unchanged.
 pub fn explained(error: StoreError, target: &Target) -> StoreError {
-    let StoreError::Unavailable(text) = &error else { return error };
+    let StoreError::Unavailable(text) = &error else {
+        return error;
+    };
     let role = target.config.get_user().unwrap_or("the node's role");
     let advice = if text.ends_with(DENIED) || text.ends_with(NO_SCHEMA) {
         let schema = target
@@ -21,7 +23,12 @@ pub fn explained(error: StoreError, target: &Target) -> StoreError {
             .as_deref()
             .filter(|schema| *schema != "public")
             .map_or_else(|| "public".into(), quoted);
-        advice(text, role, target.config.get_dbname().unwrap_or(role), &schema)
+        advice(
+            text,
+            role,
+            target.config.get_dbname().unwrap_or(role),
+            &schema,
+        )
     } else if text.ends_with(TOO_MANY_CONNECTIONS) {
         "the database has no free connections. In PostgreSQL, raise the `CONNECTION LIMIT` or \
          `max_connections`. Alternatively, lower `limits.store_connections_max` on the other nodes"
@@ -38,7 +45,8 @@ pub fn explained(error: StoreError, target: &Target) -> StoreError {
     } else if text.contains("TLS handshake") && target.config.get_ssl_mode() == SslMode::Prefer {
         "Muster does not fall back to an unencrypted connection. To connect without TLS, set `sslmode=disable`"
             .into()
-    } else if text.contains("TLS handshake") && target.config.get_ssl_negotiation() == SslNegotiation::Direct
+    } else if text.contains("TLS handshake")
+        && target.config.get_ssl_negotiation() == SslNegotiation::Direct
     {
         "`sslnegotiation=direct` needs PostgreSQL 17 or newer".into()
     } else if text.contains("password missing") {
@@ -93,8 +101,10 @@ mod tests {
 
     #[test]
     fn each_refusal_names_its_grant() {
-        let settings =
-            crate::postgres::Settings { url: "postgres://ada:secret@db/fleet", ..Default::default() };
+        let settings = crate::postgres::Settings {
+            url: "postgres://ada:secret@db/fleet",
+            ..Default::default()
+        };
         let config = Target::new(&settings, &muster_protocol::limits::Limits::default()).unwrap();
         let cases = [
             (

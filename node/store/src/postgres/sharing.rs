@@ -48,14 +48,26 @@ impl SharedCalls {
 
     fn start(pool: &Arc<Pool>, kind: Kind) -> Self {
         // Each call has a caller that waits for it, and the callers are bounded.
-        let (queue, batches) = group_commit::queue(Bounds { rows_max: CALLS_MAX, ..Bounds::NONE });
+        let (queue, batches) = group_commit::queue(Bounds {
+            rows_max: CALLS_MAX,
+            ..Bounds::NONE
+        });
         runtime::spawn(run(pool.clone(), kind, batches));
         Self(queue)
     }
 
     pub async fn call(&self, task: Option<TaskId>, statements: Statements) -> StoreResult<Output> {
         let (reply, answer) = Reply::channel();
-        self.0.submit(Weight::row(0), Call { task, statements, reply }).await;
+        self.0
+            .submit(
+                Weight::row(0),
+                Call {
+                    task,
+                    statements,
+                    reply,
+                },
+            )
+            .await;
         answer.await
     }
 }
@@ -65,7 +77,9 @@ async fn run(pool: Arc<Pool>, kind: Kind, mut batches: Batches<Call>) {
     while batches.wait().await {
         // Two writes for one task would see each other half done.
         let mut tasks = HashSet::new();
-        let calls = batches.next(|call| call.task.is_none_or(|task| tasks.insert(task))).await;
+        let calls = batches
+            .next(|call| call.task.is_none_or(|task| tasks.insert(task)))
+            .await;
         while running.try_join_next().is_some() {}
         match kind {
             Kind::Reads => running.spawn(read(pool.clone(), calls)),
@@ -73,7 +87,10 @@ async fn run(pool: Arc<Pool>, kind: Kind, mut batches: Batches<Call>) {
         };
         if running.len() < GROUPS_MAX {
             drop(tokio::time::timeout(LINGER, running.join_next()).await);
-        } else if tokio::time::timeout(SLOW, running.join_next()).await.is_err() {
+        } else if tokio::time::timeout(SLOW, running.join_next())
+            .await
+            .is_err()
+        {
             running.detach_all();
         }
     }
@@ -104,9 +121,16 @@ fn may_succeed_alone(failure: &Failure) -> bool {
 
 async fn read(pool: Arc<Pool>, calls: Vec<Call>) {
     let (statements, replies) = split(calls);
-    let results = match pool.read(|connection| run_all(connection, &statements)).await {
+    let results = match pool
+        .read(|connection| run_all(connection, &statements))
+        .await
+    {
         Ok(results) => results,
-        Err(error) => return replies.into_iter().for_each(|reply| reply.send(Err(error.clone()))),
+        Err(error) => {
+            return replies
+                .into_iter()
+                .for_each(|reply| reply.send(Err(error.clone())));
+        }
     };
     for ((result, reply), statements) in results.into_iter().zip(replies).zip(statements) {
         if result.as_ref().is_err_and(may_succeed_alone) {
@@ -119,7 +143,10 @@ async fn read(pool: Arc<Pool>, calls: Vec<Call>) {
 }
 
 fn split(calls: Vec<Call>) -> (Vec<Statements>, Vec<Reply<Output, StoreError>>) {
-    calls.into_iter().map(|call| (call.statements, call.reply)).unzip()
+    calls
+        .into_iter()
+        .map(|call| (call.statements, call.reply))
+        .unzip()
 }
 
 /// If one call is refused, or has to wait for a lock or a stream's chunks, each gets a transaction of its own.
@@ -128,23 +155,34 @@ async fn write(pool: Arc<Pool>, lock_wait: Duration, mut calls: Vec<Call>) {
     calls.sort_by_key(|call| call.task);
     let (statements, replies) = split(calls);
     let together = |connection| async {
-        let (outputs, mut failures): (Vec<_>, Vec<_>) =
-            run_all(connection, &statements).await?.into_iter().partition(Result::is_ok);
+        let (outputs, mut failures): (Vec<_>, Vec<_>) = run_all(connection, &statements)
+            .await?
+            .into_iter()
+            .partition(Result::is_ok);
         failures.sort_by_key(|result| result.as_ref().is_err_and(Failure::is_consequence));
-        match failures.into_iter().chain(outputs).collect::<Result<Vec<Output>, Failure>>() {
+        match failures
+            .into_iter()
+            .chain(outputs)
+            .collect::<Result<Vec<Output>, Failure>>()
+        {
             Err(Failure::RetryAfter(_)) => Err(StoreError::Locked.into()),
             result => result,
         }
     };
     match pool.write_within(Some(lock_wait), together).await {
-        Ok(outputs) => replies.into_iter().zip(outputs).for_each(|(reply, output)| reply.send(Ok(output))),
-        Err(error @ StoreError::Unavailable(_)) => {
-            replies.into_iter().for_each(|reply| reply.send(Err(error.clone())))
-        }
+        Ok(outputs) => replies
+            .into_iter()
+            .zip(outputs)
+            .for_each(|(reply, output)| reply.send(Ok(output))),
+        Err(error @ StoreError::Unavailable(_)) => replies
+            .into_iter()
+            .for_each(|reply| reply.send(Err(error.clone()))),
         Err(_) => {
             for (statements, reply) in statements.into_iter().zip(replies) {
                 let pool = pool.clone();
-                runtime::spawn(async move { reply.send(contention::write(&pool, None, &statements).await) });
+                runtime::spawn(async move {
+                    reply.send(contention::write(&pool, None, &statements).await)
+                });
             }
         }
     }

@@ -51,9 +51,16 @@ impl Tail {
         is_plain(append)
             && append.epoch == self.epoch
             && self.bytes <= TAIL_BYTES_MAX
-            && append.chunks.iter().zip(seqs).all(|(chunk, seq)| chunk.seq == seq)
-            && segments::keys_of(&append.chunks)
-                .all(|key| self.key_hashes.as_mut().is_some_and(|known| known.insert(segments::hash(key))))
+            && append
+                .chunks
+                .iter()
+                .zip(seqs)
+                .all(|(chunk, seq)| chunk.seq == seq)
+            && segments::keys_of(&append.chunks).all(|key| {
+                self.key_hashes
+                    .as_mut()
+                    .is_some_and(|known| known.insert(segments::hash(key)))
+            })
     }
 }
 
@@ -96,7 +103,10 @@ pub struct Tails {
 
 impl Tails {
     pub fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, ..Self::default() }
+        Self {
+            bytes_max,
+            ..Self::default()
+        }
     }
 
     pub const fn current(&self) -> Option<i64> {
@@ -104,7 +114,13 @@ impl Tails {
     }
 
     pub fn opened(&mut self, journal: i64, server: String) {
-        self.journals.insert(journal, Journal { server, ..Journal::default() });
+        self.journals.insert(
+            journal,
+            Journal {
+                server,
+                ..Journal::default()
+            },
+        );
         self.current = Some(journal);
     }
 
@@ -122,7 +138,10 @@ impl Tails {
 
     /// Whether the stream is sure to have none of these keys.
     pub fn lacks_keys(&self, task: TaskId, keys: &[SmolStr]) -> bool {
-        let known = self.tails.get(&task).and_then(|tail| tail.key_hashes.as_ref());
+        let known = self
+            .tails
+            .get(&task)
+            .and_then(|tail| tail.key_hashes.as_ref());
         known.is_some_and(|known| keys.iter().all(|key| !known.contains(&segments::hash(key))))
     }
 
@@ -144,20 +163,37 @@ impl Tails {
     }
 
     pub fn committed_tail(&self, task: TaskId) -> Option<(Attachment, Vec<Chunk>)> {
-        self.tails.get(&task).map(|tail| (tail.attachment, tail.chunks[..tail.committed].to_vec()))
+        self.tails
+            .get(&task)
+            .map(|tail| (tail.attachment, tail.chunks[..tail.committed].to_vec()))
     }
 
     /// Returns whether the append can be journaled. If not, its stream must be compacted before anything else.
     pub fn stage(&mut self, append: &Append) -> bool {
-        let Some(id) = self.tails.get(&append.task).map(|tail| tail.attachment.journal) else { return false };
-        let has_room = self.journals.values().map(|journal| journal.bytes).sum::<usize>() <= self.bytes_max;
+        let Some(id) = self
+            .tails
+            .get(&append.task)
+            .map(|tail| tail.attachment.journal)
+        else {
+            return false;
+        };
+        let has_room = self
+            .journals
+            .values()
+            .map(|journal| journal.bytes)
+            .sum::<usize>()
+            <= self.bytes_max;
         let is_staged = has_room
             && self.takes(id, append.task)
-            && self.tails.get_mut(&append.task).is_some_and(|tail| tail.stage(append));
+            && self
+                .tails
+                .get_mut(&append.task)
+                .is_some_and(|tail| tail.stage(append));
         if is_staged && let Some(journal) = self.journals.get_mut(&id) {
             journal.bytes += append.weight();
             // The other half is for the next journal, while this one is compacted.
-            self.current.take_if(|current| *current == id && journal.bytes > self.bytes_max / 2);
+            self.current
+                .take_if(|current| *current == id && journal.bytes > self.bytes_max / 2);
         }
         is_staged
     }
@@ -166,9 +202,13 @@ impl Tails {
     pub fn rows(&mut self, tasks: impl Iterator<Item = TaskId>) -> Vec<JournalRow> {
         let mut rows = BTreeMap::new();
         for task in tasks {
-            let Some(tail) = self.tails.get_mut(&task) else { continue };
+            let Some(tail) = self.tails.get_mut(&task) else {
+                continue;
+            };
             let id = tail.attachment.journal;
-            let Some(journal) = self.journals.get_mut(&id) else { continue };
+            let Some(journal) = self.journals.get_mut(&id) else {
+                continue;
+            };
             let row = rows.entry(id).or_insert_with(|| {
                 journal.rows += 1;
                 let server = journal.server.clone();
@@ -182,7 +222,8 @@ impl Tails {
                 }
             });
             row.tasks.push(task);
-            row.records.push(tail.codec.encode(&tail.chunks[tail.committed..]));
+            row.records
+                .push(tail.codec.encode(&tail.chunks[tail.committed..]));
         }
         rows.into_values().collect()
     }
@@ -201,18 +242,22 @@ impl Tails {
             journal.is_closed = fenced.is_none();
             journal.fenced = fenced.unwrap_or_default();
             row.fenced = journal.fenced.len();
-            self.current.take_if(|current| *current == row.journal && journal.is_closed);
+            self.current
+                .take_if(|current| *current == row.journal && journal.is_closed);
         }
-        let entries = std::mem::take(&mut row.tasks).into_iter().zip(std::mem::take(&mut row.records));
-        (row.tasks, row.records) = entries.filter(|(task, _)| self.takes(row.journal, *task)).unzip();
+        let entries = std::mem::take(&mut row.tasks)
+            .into_iter()
+            .zip(std::mem::take(&mut row.records));
+        (row.tasks, row.records) = entries
+            .filter(|(task, _)| self.takes(row.journal, *task))
+            .unzip();
     }
 
     /// The next streams to compact out of the earlier journals.
     pub fn due(&self, is_free: impl Fn(TaskId) -> bool) -> Vec<TaskId> {
-        let due = self
-            .tails
-            .iter()
-            .filter(|(task, tail)| Some(tail.attachment.journal) != self.current && is_free(**task));
+        let due = self.tails.iter().filter(|(task, tail)| {
+            Some(tail.attachment.journal) != self.current && is_free(**task)
+        });
         let fitting = due.scan(0, |bytes, (task, tail)| {
             (std::mem::replace(bytes, *bytes + tail.bytes) < COMPACTION_BYTES).then_some(*task)
         });
@@ -222,8 +267,15 @@ impl Tails {
     /// Forgets and returns the earlier journals that have no tail any more.
     pub fn take_emptied(&mut self) -> Vec<i64> {
         let is_used = |id: i64| {
-            Some(id) == self.current || self.tails.values().any(|tail| tail.attachment.journal == id)
+            Some(id) == self.current
+                || self
+                    .tails
+                    .values()
+                    .any(|tail| tail.attachment.journal == id)
         };
-        self.journals.extract_if(.., |id, _| !is_used(*id)).map(|(id, _)| id).collect()
+        self.journals
+            .extract_if(.., |id, _| !is_used(*id))
+            .map(|(id, _)| id)
+            .collect()
     }
 }

@@ -44,17 +44,27 @@ use crate::{SqlFigures, SqlStore};
 const PATIENCE_MS: u64 = 60_000;
 
 async fn open(url: &str) -> SqlStore {
-    SqlStore::postgres(url, None, &Limits::default()).await.unwrap()
+    SqlStore::postgres(url, None, &Limits::default())
+        .await
+        .unwrap()
 }
 
 /// Bounds under which calls give up early.
 fn impatient() -> Limits {
-    Limits { store_statement_timeout_ms: 1_000, store_call_timeout_ms: 2_000, ..Limits::default() }
+    Limits {
+        store_statement_timeout_ms: 1_000,
+        store_call_timeout_ms: 2_000,
+        ..Limits::default()
+    }
 }
 
 /// Bounds under which no call gives up while a test runs.
 fn patient() -> Limits {
-    Limits { store_statement_timeout_ms: 300_000, store_call_timeout_ms: 600_000, ..Limits::default() }
+    Limits {
+        store_statement_timeout_ms: 300_000,
+        store_call_timeout_ms: 600_000,
+        ..Limits::default()
+    }
 }
 
 /// Waits until something holds.
@@ -80,7 +90,11 @@ fn pool(store: &SqlStore) -> &Pool {
 }
 
 fn chunk(seq: u64) -> Chunk {
-    Chunk { seq, body: Json::of(&format!("chunk {seq}")), idempotency_key: Some(format!("k{seq}").into()) }
+    Chunk {
+        seq,
+        body: Json::of(&format!("chunk {seq}")),
+        idempotency_key: Some(format!("k{seq}").into()),
+    }
 }
 
 fn append_of(task: TaskId, epoch: u64, seqs: std::ops::RangeInclusive<u64>) -> Append {
@@ -108,32 +122,54 @@ impl Proxy {
     async fn start(server_port: u16, cut: Cut) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let (is_cutting, cuts) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let (is_cutting, cuts) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::new(AtomicUsize::new(0)),
+        );
         let (cutting, counter) = (is_cutting.clone(), cuts.clone());
         let commits = Arc::new(AtomicUsize::new(0));
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let server = TcpStream::connect(("127.0.0.1", server_port)).await.unwrap();
+                let server = TcpStream::connect(("127.0.0.1", server_port))
+                    .await
+                    .unwrap();
                 client.set_nodelay(true).unwrap();
                 server.set_nodelay(true).unwrap();
-                let (cutting, counter, commits) = (cutting.clone(), counter.clone(), commits.clone());
+                let (cutting, counter, commits) =
+                    (cutting.clone(), counter.clone(), commits.clone());
                 tokio::spawn(async move {
-                    let cut = || if cutting.load(Ordering::SeqCst) { cut } else { Cut::Nothing };
+                    let cut = || {
+                        if cutting.load(Ordering::SeqCst) {
+                            cut
+                        } else {
+                            Cut::Nothing
+                        }
+                    };
                     let (from_client, to_client) = client.into_split();
                     let (from_server, to_server) = server.into_split();
                     let is_last = Arc::new(AtomicBool::new(false));
-                    let back =
-                        tokio::spawn(pass_back(from_server, to_client, is_last.clone(), counter.clone()));
+                    let back = tokio::spawn(pass_back(
+                        from_server,
+                        to_client,
+                        is_last.clone(),
+                        counter.clone(),
+                    ));
                     pass_on(from_client, to_server, is_last, &commits, &counter, cut).await;
                     let _ended = tokio::time::timeout(Duration::from_secs(5), back).await;
                 });
             }
         });
-        Self { port, is_cutting, cuts }
+        Self {
+            port,
+            is_cutting,
+            cuts,
+        }
     }
 
     fn url(&self, server: &Server, database: &str) -> String {
-        server.url(database).replace(&format!(":{}/", server.port), &format!(":{}/", self.port))
+        server
+            .url(database)
+            .replace(&format!(":{}/", server.port), &format!(":{}/", self.port))
             + "?sslmode=disable"
     }
 }
@@ -210,7 +246,10 @@ async fn every_write(store: &dyn Store) -> Vec<String> {
     let (one, two) = (agent(1, None), agent(2, None));
     let owner = Owner::Agent(one.id);
     let key = |n| credential(n, CredentialKind::AgentKey, owner);
-    let session = |n| Credential { parent: Some(key(1).id), ..credential(n, CredentialKind::Session, owner) };
+    let session = |n| Credential {
+        parent: Some(key(1).id),
+        ..credential(n, CredentialKind::Session, owner)
+    };
     say!(
         store.operator_hash(hash(90)),
         store.operator_hash(hash(91)),
@@ -223,7 +262,15 @@ async fn every_write(store: &dyn Store) -> Vec<String> {
             hash(2),
             10
         ),
-        store.create_agent(Agent { id: agent(3, None).id, ..two.clone() }, key(3), hash(3), 10),
+        store.create_agent(
+            Agent {
+                id: agent(3, None).id,
+                ..two.clone()
+            },
+            key(3),
+            hash(3),
+            10
+        ),
         store.create_credential(session(4), hash(4), 1),
         store.create_credential(session(5), hash(5), 1),
         store.create_credential(key(6), hash(6), 1),
@@ -238,9 +285,16 @@ async fn every_write(store: &dyn Store) -> Vec<String> {
         store.unblock(one.id, two.id),
     );
     let read = store.agent(two.id).await.unwrap();
-    let new =
-        Agent { name: "New".into(), capabilities: vec!["sing".into()], updated_at: at(80), ..read.clone() };
-    say!(store.update_agent(&read, new.clone()), store.update_agent(&read, new));
+    let new = Agent {
+        name: "New".into(),
+        capabilities: vec!["sing".into()],
+        updated_at: at(80),
+        ..read.clone()
+    };
+    say!(
+        store.update_agent(&read, new.clone()),
+        store.update_agent(&read, new)
+    );
     said.extend(every_write_of_tasks(store, &one, &two).await);
     said
 }
@@ -251,7 +305,10 @@ async fn every_write_of_tasks(store: &dyn Store, one: &Agent, two: &Agent) -> Ve
         ($($call:expr),* $(,)?) => { $( said.push(format!("{:?}", $call.await)); )* };
     }
     let id = HiringId::new(at(1), entropy(1));
-    let order = |n| Task { hiring: Some(id), ..task(n, one, two) };
+    let order = |n| Task {
+        hiring: Some(id),
+        ..task(n, one, two)
+    };
     let (hiring, note) = (hiring(1, &order(1), &two.did), note(1, one));
     say!(
         store.create_task(order(1), Some(hiring.clone())),
@@ -262,15 +319,31 @@ async fn every_write_of_tasks(store: &dyn Store, one: &Agent, two: &Agent) -> Ve
     );
     let epoch = store.stream_head(order(1).id, 0, 0).await.unwrap().epoch;
     let (first, at_once) = (order(1).id, at(90));
-    let reassign = Reassign { task: first, epoch, provider: one.id, by: one.id, now: at_once };
+    let reassign = Reassign {
+        task: first,
+        epoch,
+        provider: one.id,
+        by: one.id,
+        now: at_once,
+    };
     say!(
         store.reassign_task(reassign.clone()),
-        store.reassign_task(Reassign { provider: two.id, ..reassign }),
+        store.reassign_task(Reassign {
+            provider: two.id,
+            ..reassign
+        }),
         append(store, append_of(first, epoch, 1..=3)),
         append(store, append_of(first, epoch, 4..=4)),
         append(store, append_of(first, epoch, 4..=4)),
     );
-    let finish = |ending| Finish { task: first, epoch, ending, by: Some(two.id), last_seq: 4, now: at(95) };
+    let finish = |ending| Finish {
+        task: first,
+        epoch,
+        ending,
+        by: Some(two.id),
+        last_seq: 4,
+        now: at(95),
+    };
     say!(
         store.finish_task(finish(Ending::failed(Json::of("why")))),
         store.finish_task(finish(Ending::completed(Json::null()))),
@@ -288,7 +361,9 @@ async fn every_write_of_tasks(store: &dyn Store, one: &Agent, two: &Agent) -> Ve
 /// Without the epoch, which only has to be higher than those before.
 fn without_epoch(said: Vec<String>) -> Vec<String> {
     let cut = |said: String| match said.split_once("epoch: ") {
-        Some((before, after)) => before.to_owned() + after.trim_start_matches(|c: char| c.is_ascii_digit()),
+        Some((before, after)) => {
+            before.to_owned() + after.trim_start_matches(|c: char| c.is_ascii_digit())
+        }
         None => said,
     };
     said.into_iter().map(cut).collect()
@@ -304,7 +379,10 @@ fn contents(server: &Server, database: &str) -> BTreeMap<String, String> {
     let rows = |table: &str| {
         server.query(database, &format!("SELECT to_jsonb(t) - 'epoch' - 'journal_epoch' - 'newest_journal' FROM {table} t ORDER BY t::text"))
     };
-    tables.lines().map(|table| (table.to_owned(), rows(table))).collect()
+    tables
+        .lines()
+        .map(|table| (table.to_owned(), rows(table)))
+        .collect()
 }
 
 async fn cut_around_each_commit(cut: Cut) {
@@ -323,10 +401,16 @@ async fn cut_around_each_commit(cut: Cut) {
 
     assert_eq!(said, expected);
     let (left, wanted) = (contents(&server, "cut"), contents(&server, "whole"));
-    assert!(wanted.values().filter(|rows| !rows.is_empty()).count() >= 8, "{wanted:?}");
+    assert!(
+        wanted.values().filter(|rows| !rows.is_empty()).count() >= 8,
+        "{wanted:?}"
+    );
     assert_eq!(left, wanted);
     // Refusals do not come as far as a COMMIT.
-    let done = expected.iter().filter(|said| said.starts_with("Ok")).count();
+    let done = expected
+        .iter()
+        .filter(|said| said.starts_with("Ok"))
+        .count();
     let cuts = proxy.cuts.load(Ordering::SeqCst);
     println!("{cuts} connections cut in {done} writes that happened");
     assert!(cuts >= done, "{cuts} cuts, {done} writes");
@@ -348,8 +432,10 @@ async fn serialisation_failures_deadlocks_and_shutdowns_are_retried_and_other_er
     let store = open(&server.database("retried")).await;
     for code in ["40001", "40P01", "57P01"] {
         let tries = AtomicU64::new(0);
-        let (tries, sql) =
-            (&tries, format!("DO $$ BEGIN RAISE EXCEPTION 'x' USING ERRCODE = '{code}'; END $$"));
+        let (tries, sql) = (
+            &tries,
+            format!("DO $$ BEGIN RAISE EXCEPTION 'x' USING ERRCODE = '{code}'; END $$"),
+        );
         let sql = &sql;
         let done = pool(&store).write(|c| async move {
             if tries.fetch_add(1, Ordering::Relaxed) < 3 {
@@ -357,16 +443,25 @@ async fn serialisation_failures_deadlocks_and_shutdowns_are_retried_and_other_er
             }
             c.count("SELECT 7::bigint", &[]).await
         });
-        assert_eq!((done.await, tries.load(Ordering::Relaxed)), (Ok(7), 4), "{code}");
+        assert_eq!(
+            (done.await, tries.load(Ordering::Relaxed)),
+            (Ok(7), 4),
+            "{code}"
+        );
     }
     let tries = AtomicU64::new(0);
     let tries = &tries;
     let refused = pool(&store).write(|c| async move {
         tries.fetch_add(1, Ordering::Relaxed);
-        c.batch("DO $$ BEGIN RAISE EXCEPTION 'never' USING ERRCODE = '22000'; END $$").await
+        c.batch("DO $$ BEGIN RAISE EXCEPTION 'never' USING ERRCODE = '22000'; END $$")
+            .await
     });
     assert!(matches!(refused.await, Err(StoreError::Unavailable(_))));
-    assert_eq!(tries.load(Ordering::Relaxed), 1, "what cannot succeed is not tried again");
+    assert_eq!(
+        tries.load(Ordering::Relaxed),
+        1,
+        "what cannot succeed is not tried again"
+    );
     // Two that wait for each other: PostgreSQL ends one, which then comes second.
     for n in 1..=2 {
         store.create_user(user(n)).await.unwrap();
@@ -401,17 +496,33 @@ impl Producer {
     async fn start(store: Arc<SqlStore>, order: Task) -> Self {
         let (task, progress) = (order.id, Arc::new(Progress::default()));
         store.create_task(order, None).await.unwrap();
-        Self { task, progress: progress.clone(), running: tokio::spawn(produce(store, task, progress)) }
+        Self {
+            task,
+            progress: progress.clone(),
+            running: tokio::spawn(produce(store, task, progress)),
+        }
     }
 
     /// Stops it, and checks that the store has every acknowledged chunk, once and in order.
     async fn stop_and_check(self, store: &SqlStore) {
         self.progress.stop.store(true, Ordering::Relaxed);
         self.running.await.unwrap();
-        let chunks = store.read_chunks(self.task, 0, u64::MAX >> 1, usize::MAX).await.unwrap();
+        let chunks = store
+            .read_chunks(self.task, 0, u64::MAX >> 1, usize::MAX)
+            .await
+            .unwrap();
         let acknowledged = self.progress.acknowledged_seq.load(Ordering::Relaxed);
-        assert!(chunks.len() as u64 >= acknowledged, "{} of {acknowledged}", chunks.len());
-        assert!(chunks.iter().zip(1..).all(|(found, seq)| *found == chunk(seq)));
+        assert!(
+            chunks.len() as u64 >= acknowledged,
+            "{} of {acknowledged}",
+            chunks.len()
+        );
+        assert!(
+            chunks
+                .iter()
+                .zip(1..)
+                .all(|(found, seq)| *found == chunk(seq))
+        );
     }
 }
 
@@ -422,13 +533,21 @@ async fn produce(store: Arc<SqlStore>, id: TaskId, progress: Arc<Progress>) {
             None => store.claim_stream(id, 0, 0).await.map(|head| {
                 // What was under way may be there or not; what was acknowledged is.
                 let acknowledged = progress.acknowledged_seq.load(Ordering::Relaxed);
-                assert!(head.last_seq >= acknowledged, "{} of {acknowledged} left", head.last_seq);
+                assert!(
+                    head.last_seq >= acknowledged,
+                    "{} of {acknowledged} left",
+                    head.last_seq
+                );
                 (head.epoch, head.last_seq + 1)
             }),
-            Some((epoch, seq)) => append(&*store, append_of(id, epoch, seq..=seq)).await.map(|()| {
-                progress.acknowledged_seq.store(seq, Ordering::Relaxed);
-                (epoch, seq + 1)
-            }),
+            Some((epoch, seq)) => {
+                append(&*store, append_of(id, epoch, seq..=seq))
+                    .await
+                    .map(|()| {
+                        progress.acknowledged_seq.store(seq, Ordering::Relaxed);
+                        (epoch, seq + 1)
+                    })
+            }
         };
         match result {
             Ok(next) => owned = Some(next),
@@ -441,11 +560,19 @@ async fn produce(store: Arc<SqlStore>, id: TaskId, progress: Arc<Progress>) {
 }
 
 /// Waits until a count of every producer has grown by `more`.
-async fn until_each_has_more(producers: &[Producer], more: u64, count: fn(&Progress) -> &AtomicU64) {
+async fn until_each_has_more(
+    producers: &[Producer],
+    more: u64,
+    count: fn(&Progress) -> &AtomicU64,
+) {
     let read = |producer: &Producer| count(&producer.progress).load(Ordering::Relaxed);
     let before: Vec<u64> = producers.iter().map(read).collect();
-    let have_grown =
-        || producers.iter().zip(&before).all(|(producer, before)| read(producer) >= before + more);
+    let have_grown = || {
+        producers
+            .iter()
+            .zip(&before)
+            .all(|(producer, before)| read(producer) >= before + more)
+    };
     until("every producer goes on", have_grown).await;
 }
 
@@ -456,9 +583,15 @@ async fn until_each_has_written(producers: &[Producer]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_loses_nothing_that_was_acknowledged() {
     let mut server = Server::start_without_fsync();
-    let store =
-        Arc::new(SqlStore::postgres(&server.database("restarted"), None, &impatient()).await.unwrap());
-    let (client, provider) = (add_agent(&*store, 1, None).await, add_agent(&*store, 2, None).await);
+    let store = Arc::new(
+        SqlStore::postgres(&server.database("restarted"), None, &impatient())
+            .await
+            .unwrap(),
+    );
+    let (client, provider) = (
+        add_agent(&*store, 1, None).await,
+        add_agent(&*store, 2, None).await,
+    );
     let mut producers = Vec::new();
     for n in 1..=8 {
         producers.push(Producer::start(store.clone(), task(n, &client, &provider)).await);
@@ -470,7 +603,10 @@ async fn a_restart_loses_nothing_that_was_acknowledged() {
             // Every call ends while the server is away.
             let calls_end = until_each_has_more(&producers, 1, |progress| &progress.failed_calls);
             let (checked, ()) = tokio::join!(store.check(at(1)), calls_end);
-            assert!(matches!(checked, Err(StoreError::Unavailable(_))), "{checked:?}");
+            assert!(
+                matches!(checked, Err(StoreError::Unavailable(_))),
+                "{checked:?}"
+            );
         }
         server.launch();
     }
@@ -487,32 +623,64 @@ async fn nodes_on_one_database_fence_each_other_off_and_share_bounds() {
     let server = Server::start_without_fsync();
     let url = server.database("shared");
     let (here, there) = (open(&url).await, open(&url).await);
-    let (client, provider) = (add_agent(&here, 1, None).await, add_agent(&here, 2, None).await);
+    let (client, provider) = (
+        add_agent(&here, 1, None).await,
+        add_agent(&here, 2, None).await,
+    );
     let order = task(1, &client, &provider);
     there.create_task(order.clone(), None).await.unwrap();
     let old = here.claim_stream(order.id, 0, 0).await.unwrap().epoch;
-    append(&here, append_of(order.id, old, 1..=2)).await.unwrap();
+    append(&here, append_of(order.id, old, 1..=2))
+        .await
+        .unwrap();
     let new = there.claim_stream(order.id, 10, 10_000).await.unwrap();
     assert_eq!((new.last_seq, new.newest), (2, vec![chunk(1), chunk(2)]));
-    assert_eq!(append(&here, append_of(order.id, old, 3..=3)).await, Err(StoreError::Fenced));
+    assert_eq!(
+        append(&here, append_of(order.id, old, 3..=3)).await,
+        Err(StoreError::Fenced)
+    );
     let ending = Ending::cancelled(None);
-    let finish = Finish { task: order.id, epoch: old, ending, by: None, last_seq: 2, now: at(9) };
-    assert_eq!(here.finish_task(finish.clone()).await, Err(StoreError::Fenced));
-    assert_eq!(append(&there, append_of(order.id, new.epoch, 3..=3)).await, Ok(()));
+    let finish = Finish {
+        task: order.id,
+        epoch: old,
+        ending,
+        by: None,
+        last_seq: 2,
+        now: at(9),
+    };
+    assert_eq!(
+        here.finish_task(finish.clone()).await,
+        Err(StoreError::Fenced)
+    );
+    assert_eq!(
+        append(&there, append_of(order.id, new.epoch, 3..=3)).await,
+        Ok(())
+    );
     assert_eq!(
         here.stream_head(order.id, 1, 10_000).await.unwrap().newest,
         [chunk(3)],
         "readers look anywhere"
     );
-    let finish = Finish { epoch: new.epoch, last_seq: 3, ..finish };
-    assert_eq!(there.finish_task(finish).await.unwrap().status, TaskStatus::Cancelled);
+    let finish = Finish {
+        epoch: new.epoch,
+        last_seq: 3,
+        ..finish
+    };
+    assert_eq!(
+        there.finish_task(finish).await.unwrap().status,
+        TaskStatus::Cancelled
+    );
     // Asked of both at once, no more than one bound's worth is let in.
     let owner = Owner::Agent(client.id);
     let keys = (10..40_u8).map(|n| {
         let store = if n.is_multiple_of(2) { &here } else { &there };
         store.create_credential(credential(n, CredentialKind::AgentKey, owner), hash(n), 8)
     });
-    let made = join_all(keys).await.into_iter().filter(Result::is_ok).count();
+    let made = join_all(keys)
+        .await
+        .into_iter()
+        .filter(Result::is_ok)
+        .count();
     assert_eq!(made, 7, "with the first one");
     let claims = (0..20).map(|n| {
         let store = if n % 2 == 0 { &here } else { &there };
@@ -533,17 +701,28 @@ async fn tickets_of_writes_are_forgotten() {
     }
     assert_eq!(server.query("tickets", "SELECT count(*) FROM writes"), "50");
     store.clean_up().await.unwrap();
-    assert_eq!(server.query("tickets", "SELECT count(*) FROM writes"), "1", "that of the purge itself");
+    assert_eq!(
+        server.query("tickets", "SELECT count(*) FROM writes"),
+        "1",
+        "that of the purge itself"
+    );
     store.close().await;
 }
 
 #[tokio::test]
 async fn a_statement_that_times_out_frees_its_connection_for_a_waiting_call() {
     let server = Server::start_without_fsync();
-    let limits = Limits { store_connections_max: 3, store_call_timeout_ms: PATIENCE_MS, ..impatient() };
-    let store = SqlStore::postgres(&server.database("busy"), None, &limits).await.unwrap();
+    let limits = Limits {
+        store_connections_max: 3,
+        store_call_timeout_ms: PATIENCE_MS,
+        ..impatient()
+    };
+    let store = SqlStore::postgres(&server.database("busy"), None, &limits)
+        .await
+        .unwrap();
     store.create_user(user(1)).await.unwrap();
-    let slow = pool(&store).once(|c| async move { c.count("SELECT 1::bigint FROM pg_sleep(60)", &[]).await });
+    let slow = pool(&store)
+        .once(|c| async move { c.count("SELECT 1::bigint FROM pg_sleep(60)", &[]).await });
     let (slow, waiting) = tokio::join!(slow, store.user(user(1).id));
     assert!(matches!(slow, Err(StoreError::Unavailable(_))), "{slow:?}");
     assert_eq!(waiting, Ok(user(1)));
@@ -553,17 +732,31 @@ async fn a_statement_that_times_out_frees_its_connection_for_a_waiting_call() {
 #[tokio::test]
 async fn calls_time_out_on_a_hung_statement_and_without_a_free_connection() {
     let server = Server::start_without_fsync();
-    let limits = Limits { store_connections_max: 3, ..impatient() };
-    let store = &SqlStore::postgres(&server.database("busy"), None, &limits).await.unwrap();
+    let limits = Limits {
+        store_connections_max: 3,
+        ..impatient()
+    };
+    let store = &SqlStore::postgres(&server.database("busy"), None, &limits)
+        .await
+        .unwrap();
     store.create_user(user(1)).await.unwrap();
     let hung = pool(store).write(|c| async move {
         c.batch("SET LOCAL statement_timeout = 0").await?;
         c.count("SELECT 1::bigint FROM pg_sleep(60)", &[]).await
     });
     assert!(matches!(hung.await, Err(StoreError::Unavailable(_))));
-    let waiting = pool(store).once(|_only_connection| async { Ok(store.user(user(1).id).await) }).await;
-    assert!(matches!(waiting, Ok(Err(StoreError::Unavailable(_)))), "{waiting:?}");
-    assert_eq!(store.user(user(1).id).await, Ok(user(1)), "the connection that hung was let go of");
+    let waiting = pool(store)
+        .once(|_only_connection| async { Ok(store.user(user(1).id).await) })
+        .await;
+    assert!(
+        matches!(waiting, Ok(Err(StoreError::Unavailable(_)))),
+        "{waiting:?}"
+    );
+    assert_eq!(
+        store.user(user(1).id).await,
+        Ok(user(1)),
+        "the connection that hung was let go of"
+    );
     store.close().await;
 }
 
@@ -574,7 +767,10 @@ async fn nodes_that_start_at_once_migrate_once_and_a_newer_database_is_refused()
     let stores = join_all((0..6).map(|_| open(&url))).await;
     let all = newest(Dialect::Postgres);
     assert_eq!(
-        server.query("migrated", "SELECT count(*), max(version) FROM muster_schema"),
+        server.query(
+            "migrated",
+            "SELECT count(*), max(version) FROM muster_schema"
+        ),
         format!("{all}|{all}"),
         "each migration once"
     );
@@ -582,13 +778,31 @@ async fn nodes_that_start_at_once_migrate_once_and_a_newer_database_is_refused()
         assert_eq!(store.check(at(1)).await, Ok(()));
         store.close().await;
     }
-    let _none = server.query("migrated", "INSERT INTO muster_schema (version) VALUES (99)");
+    let _none = server.query(
+        "migrated",
+        "INSERT INTO muster_schema (version) VALUES (99)",
+    );
     open(&url).await.close().await;
-    let _none = server.query("migrated", "UPDATE meta SET value = '0999 9.0.0' WHERE key = 'oldest_release'");
-    let refused = SqlStore::postgres(&url, None, &Limits::default()).await.err().unwrap();
-    assert!(refused.to_string().contains("Use a newer release"), "{refused}");
-    let _none = server.query("postgres", "CREATE DATABASE latin ENCODING 'LATIN1' TEMPLATE template0");
-    let refused = SqlStore::postgres(&server.url("latin"), None, &Limits::default()).await.err().unwrap();
+    let _none = server.query(
+        "migrated",
+        "UPDATE meta SET value = '0999 9.0.0' WHERE key = 'oldest_release'",
+    );
+    let refused = SqlStore::postgres(&url, None, &Limits::default())
+        .await
+        .err()
+        .unwrap();
+    assert!(
+        refused.to_string().contains("Use a newer release"),
+        "{refused}"
+    );
+    let _none = server.query(
+        "postgres",
+        "CREATE DATABASE latin ENCODING 'LATIN1' TEMPLATE template0",
+    );
+    let refused = SqlStore::postgres(&server.url("latin"), None, &Limits::default())
+        .await
+        .err()
+        .unwrap();
     assert!(refused.to_string().contains("UTF8"), "{refused}");
 }
 
@@ -603,8 +817,10 @@ async fn the_server_is_verified_as_the_settings_say() {
         std::fs::write(&path, text).unwrap();
         path
     };
-    let (certificate, key) =
-        (file("server.crt", made.cert.pem()), file("server.key", made.signing_key.serialize_pem()));
+    let (certificate, key) = (
+        file("server.crt", made.cert.pem()),
+        file("server.key", made.signing_key.serialize_pem()),
+    );
     let wrong = file("other.crt", other.cert.pem());
     std::fs::set_permissions(&key, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     for path in [folder.path(), &certificate, &key] {
@@ -624,7 +840,9 @@ async fn the_server_is_verified_as_the_settings_say() {
     let opened = async |mode: &str, ca: Option<&Path>| {
         let store = SqlStore::postgres(&format!("{url}?sslmode={mode}"), ca, &impatient()).await?;
         let sql = "SELECT ssl::int::bigint FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
-        let encrypted = pool(&store).read(|c| async move { c.count(sql, &[]).await }).await;
+        let encrypted = pool(&store)
+            .read(|c| async move { c.count(sql, &[]).await })
+            .await;
         store.close().await;
         encrypted
     };
@@ -634,25 +852,43 @@ async fn the_server_is_verified_as_the_settings_say() {
     assert_eq!(opened("verify-full", Some(&certificate)).await, Ok(1));
     assert_eq!(opened("require", Some(&certificate)).await, Ok(1));
     for mode in ["verify-full", "require", "prefer"] {
-        assert!(opened(mode, Some(&wrong)).await.is_err(), "{mode} with another's certificate");
+        assert!(
+            opened(mode, Some(&wrong)).await.is_err(),
+            "{mode} with another's certificate"
+        );
     }
     let named = file("named.crt", elsewhere.cert.pem());
     assert!(opened("verify-full", Some(&named)).await.is_err());
     let error = opened("verify-full", None).await.unwrap_err().to_string();
-    assert!(error.contains("store.tls_ca") && !error.contains(muster_test_postgres::PASSWORD), "{error}");
+    assert!(
+        error.contains("store.tls_ca") && !error.contains(muster_test_postgres::PASSWORD),
+        "{error}"
+    );
     for bad in ["no-verify", "whatever"] {
         let error = opened(bad, None).await.unwrap_err().to_string();
-        assert!(error.contains("sslmode") && !error.contains(muster_test_postgres::PASSWORD), "{error}");
+        assert!(
+            error.contains("sslmode") && !error.contains(muster_test_postgres::PASSWORD),
+            "{error}"
+        );
     }
     let wrong_password = url.replace(muster_test_postgres::PASSWORD, "another");
-    let error = SqlStore::postgres(&wrong_password, None, &impatient()).await.err().unwrap().to_string();
-    assert!(error.contains("authentication") && !error.contains("another"), "{error}");
+    let error = SqlStore::postgres(&wrong_password, None, &impatient())
+        .await
+        .err()
+        .unwrap()
+        .to_string();
+    assert!(
+        error.contains("authentication") && !error.contains("another"),
+        "{error}"
+    );
 }
 
 /// How a statement is carried out.
 async fn plan(c: &pool::Connection, sql: &str, values: &[Value<'_>]) -> String {
     let explain = format!("EXPLAIN {sql}");
-    let lines = Sql::Postgres(c).many(&explain, values, |row| row.take::<String>()).await;
+    let lines = Sql::Postgres(c)
+        .many(&explain, values, |row| row.take::<String>())
+        .await;
     lines.unwrap().join("\n")
 }
 

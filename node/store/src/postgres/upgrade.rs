@@ -15,13 +15,17 @@ use crate::sql::{Dialect, Failure, Sql};
 
 /// See [`rollback::admit_node`].
 pub(super) async fn admit_node(pool: &Pool) -> StoreResult<bool> {
-    let version = pool.read(|c| async move { stored_version(&Sql::Postgres(&c)).await }).await?;
+    let version = pool
+        .read(|c| async move { stored_version(&Sql::Postgres(&c)).await })
+        .await?;
     if version > newest(Dialect::Postgres) {
         // The ticket of this write shows the other nodes that an older one is active. If the upgrade is being finalized
         // right now, either they see the ticket before they turn a feature on, or this node sees the new record.
-        pool.write(|c| async move { c.count("SELECT 1::bigint", &[]).await }).await?;
+        pool.write(|c| async move { c.count("SELECT 1::bigint", &[]).await })
+            .await?;
     }
-    pool.repeatable(|c| async move { rollback::admit_node(&Sql::Postgres(&c)).await }).await
+    pool.repeatable(|c| async move { rollback::admit_node(&Sql::Postgres(&c)).await })
+        .await
 }
 
 /// Makes this release the oldest that can run on the store.
@@ -35,15 +39,20 @@ pub async fn finalize(settings: &Settings<'_>, limits: &Limits) -> StoreResult<(
     target.schema = probed.schema;
     target.is_pooled = probed.is_pooled;
     let pool = Pool::new(&target, 1, Shared::default(), limits, Plans::ByStatistics)?;
-    let finalized =
-        Box::pin(pool.repeatable(|c| async move { finalize_if_upgraded(&Sql::Postgres(&c)).await })).await;
+    let finalized = Box::pin(
+        pool.repeatable(|c| async move { finalize_if_upgraded(&Sql::Postgres(&c)).await }),
+    )
+    .await;
     pool.close();
     finalized
 }
 
 async fn finalize_if_upgraded(sql: &Sql<'_>) -> Result<(), Failure> {
     let older = clocks::any_active_writer_before(newest(Dialect::Postgres));
-    let problem = if !sql.exists("SELECT 1 WHERE to_regclass('clocks') IS NOT NULL", &[]).await? {
+    let problem = if !sql
+        .exists("SELECT 1 WHERE to_regclass('clocks') IS NOT NULL", &[])
+        .await?
+    {
         "there is no store in this database. If Muster's tables are in a separate schema, set `store.schema`"
     } else if sql.exists(&format!("SELECT 1 WHERE {older}"), &[]).await? {
         "a node of an older release is still active. Upgrade every node, wait one minute, and try again"

@@ -36,13 +36,21 @@ impl From<Failure> for StoreError {
     fn from(failure: Failure) -> Self {
         match failure {
             Failure::Refused(error) => error,
-            Failure::Sql(error) if error.code() == Some(&SqlState::UNIQUE_VIOLATION) => Self::AlreadyExists,
-            Failure::Sql(error) if error.code().is_some_and(|code| code.code() == ASSUMPTION_FAILED) => {
+            Failure::Sql(error) if error.code() == Some(&SqlState::UNIQUE_VIOLATION) => {
+                Self::AlreadyExists
+            }
+            Failure::Sql(error)
+                if error
+                    .code()
+                    .is_some_and(|code| code.code() == ASSUMPTION_FAILED) =>
+            {
                 Self::Conflict
             }
             Failure::Sql(error) => Self::Unavailable(text_of(&error)),
             Failure::NoConnection(problem) => Self::Unavailable(problem),
-            Failure::RetryAfter(_) => Self::Unavailable("some of a stream's chunks cannot be read".into()),
+            Failure::RetryAfter(_) => {
+                Self::Unavailable("some of a stream's chunks cannot be read".into())
+            }
             Failure::NoAnswer => Self::Unavailable("no answer in time".into()),
         }
     }
@@ -52,10 +60,12 @@ impl From<Failure> for StoreError {
 fn text_of(error: &tokio_postgres::Error) -> String {
     match error.as_db_error() {
         Some(error) => format!("{} ({})", error.message(), error.code().code()),
-        None => std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source())
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(": "),
+        None => std::iter::successors(Some(error as &dyn std::error::Error), |error| {
+            error.source()
+        })
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(": "),
     }
 }
 
@@ -109,14 +119,19 @@ impl Failure {
     /// Whether this is a lock timeout or a deadlock.
     #[must_use]
     pub fn is_lock_conflict(&self) -> bool {
-        let codes = [SqlState::LOCK_NOT_AVAILABLE, SqlState::T_R_DEADLOCK_DETECTED];
+        let codes = [
+            SqlState::LOCK_NOT_AVAILABLE,
+            SqlState::T_R_DEADLOCK_DETECTED,
+        ];
         matches!(self, Self::Sql(error) if error.code().is_some_and(|code| codes.contains(code)))
     }
 
     /// Whether the server is down, hung, stopping or read-only, which makes all connections to it useless.
     #[must_use]
     pub fn is_server_failure(&self) -> bool {
-        let Self::Sql(error) = self else { return matches!(self, Self::NoAnswer) };
+        let Self::Sql(error) = self else {
+            return matches!(self, Self::NoAnswer);
+        };
         match error.code() {
             Some(code) => [
                 SqlState::READ_ONLY_SQL_TRANSACTION,

@@ -1,9 +1,9 @@
 //! Converts record ids to SQL parameters and from columns.
 
 use muster_protocol::base::ids::{
-    AgentId, AgreementId, AppId, AppKeyId, ConversationId, CredentialId, DeliveryId, EntryId, FileId,
-    HiringId, InterventionId, LedgerEntryId, MessageId, NegotiationId, PaymentChannelId, ScheduleId, TaskId,
-    TeamId, UserId, WebhookId,
+    AgentId, AgreementId, AppId, AppKeyId, ConversationId, CredentialId, DeliveryId, EntryId,
+    FileId, HiringId, InterventionId, LedgerEntryId, MessageId, NegotiationId, PaymentChannelId,
+    ScheduleId, TaskId, TeamId, UserId, WebhookId,
 };
 
 use super::row::{Cell, Column};

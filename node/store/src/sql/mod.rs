@@ -31,7 +31,9 @@ use self::postgres::lease::Lease;
 pub use self::row::{Column, Row};
 use self::sqlite::{Embedded, sql_error};
 pub use self::transaction::ready;
-pub(crate) use self::transaction::{Execution, Output, Statements, Transaction, Typed, transaction};
+pub(crate) use self::transaction::{
+    Execution, Output, Statements, Transaction, Typed, transaction,
+};
 pub use self::value::Value;
 pub(crate) use self::value::values;
 pub(crate) use self::writes::Writes;
@@ -70,8 +72,9 @@ impl Sql<'_> {
         match self {
             Self::Sqlite(connection) => connection.execute(&statement::for_sqlite(sql), values),
             Self::Postgres(connection) => {
-                let changed =
-                    connection.execute(&statement::for_postgres(sql), &value::borrowed(values)).await?;
+                let changed = connection
+                    .execute(&statement::for_postgres(sql), &value::borrowed(values))
+                    .await?;
                 Ok(usize::try_from(changed).unwrap_or(usize::MAX))
             }
         }
@@ -83,7 +86,9 @@ impl Sql<'_> {
         match self {
             Self::Sqlite(_) => self.execute(sql, values).await.map(drop),
             Self::Postgres(connection) => {
-                connection.defer(&statement::for_postgres(sql), &value::borrowed(values)).await
+                connection
+                    .defer(&statement::for_postgres(sql), &value::borrowed(values))
+                    .await
             }
         }
     }
@@ -92,7 +97,10 @@ impl Sql<'_> {
     pub async fn prepare(&self, sql: &str) -> Result<(), Failure> {
         match self {
             Self::Sqlite(_) => Ok(()),
-            Self::Postgres(connection) => connection.types(&statement::for_postgres(sql)).await.map(drop),
+            Self::Postgres(connection) => connection
+                .types(&statement::for_postgres(sql))
+                .await
+                .map(drop),
         }
     }
 
@@ -127,17 +135,28 @@ impl Sql<'_> {
     /// Runs statements without values.
     pub async fn batch(&self, sql: &str) -> Result<(), Failure> {
         match self {
-            Self::Sqlite(connection) => Ok(connection.lock().execute_batch(sql).map_err(sql_error)?),
+            Self::Sqlite(connection) => {
+                Ok(connection.lock().execute_batch(sql).map_err(sql_error)?)
+            }
             Self::Postgres(connection) => connection.batch(sql).await,
         }
     }
 
     /// Shows a query's rows to `visit`, as long as it wants more.
-    async fn visit(&self, sql: &str, values: &[Value<'_>], visit: Visit<'_>) -> Result<(), Failure> {
+    async fn visit(
+        &self,
+        sql: &str,
+        values: &[Value<'_>],
+        visit: Visit<'_>,
+    ) -> Result<(), Failure> {
         match self {
-            Self::Sqlite(connection) => connection.visit(&statement::for_sqlite(sql), values, visit),
+            Self::Sqlite(connection) => {
+                connection.visit(&statement::for_sqlite(sql), values, visit)
+            }
             Self::Postgres(connection) => {
-                let rows = connection.query(&statement::for_postgres(sql), &value::borrowed(values)).await?;
+                let rows = connection
+                    .query(&statement::for_postgres(sql), &value::borrowed(values))
+                    .await?;
                 visit_postgres(&rows, visit)
             }
         }
@@ -150,7 +169,9 @@ impl Sql<'_> {
         visit: &mut (dyn FnMut(&mut Row<'_>) -> Result<(), Failure> + Send),
     ) -> Result<(), Failure> {
         let Self::Postgres(connection) = self else {
-            return self.visit(sql, &[], &mut |row: &mut Row<'_>| visit(row).map(|()| true)).await;
+            return self
+                .visit(sql, &[], &mut |row: &mut Row<'_>| visit(row).map(|()| true))
+                .await;
         };
         let mut rows = pin!(connection.stream(sql).await?);
         while let Some(row) = rows.try_next().await? {
@@ -168,7 +189,8 @@ impl Sql<'_> {
                  WHERE attrelid = to_regclass(?1) AND attnum > 0 AND NOT attisdropped ORDER BY attname"
             }
         };
-        self.many(query, &values![table], |row| Ok((row.take()?, row.take()?))).await
+        self.many(query, &values![table], |row| Ok((row.take()?, row.take()?)))
+            .await
     }
 
     /// All rows of a query. Fails if any row cannot be decoded.
@@ -179,7 +201,8 @@ impl Sql<'_> {
         read: Decode<T>,
     ) -> Result<Vec<T>, Failure> {
         let mut found = Vec::new();
-        self.visit(sql, values, &mut collecting(&mut found, read)).await?;
+        self.visit(sql, values, &mut collecting(&mut found, read))
+            .await?;
         Ok(found)
     }
 
@@ -191,7 +214,8 @@ impl Sql<'_> {
         read: impl Fn(&mut Row<'_>) -> Result<T, Failure> + Send,
     ) -> Result<Vec<T>, Failure> {
         let mut found = Vec::new();
-        self.visit(sql, values, &mut collecting(&mut found, read)).await?;
+        self.visit(sql, values, &mut collecting(&mut found, read))
+            .await?;
         Ok(found)
     }
 
@@ -237,8 +261,15 @@ impl Sql<'_> {
     }
 
     /// The first row of a query; `NotFound` if there is none.
-    pub async fn one<T: Send>(&self, sql: &str, values: &[Value<'_>], read: Decode<T>) -> Result<T, Failure> {
-        self.optional(sql, values, read).await?.ok_or(Failure::Refused(StoreError::NotFound))
+    pub async fn one<T: Send>(
+        &self,
+        sql: &str,
+        values: &[Value<'_>],
+        read: Decode<T>,
+    ) -> Result<T, Failure> {
+        self.optional(sql, values, read)
+            .await?
+            .ok_or(Failure::Refused(StoreError::NotFound))
     }
 
     /// Like [`Self::one`], for a query that returns a single number.
@@ -263,7 +294,11 @@ impl Sql<'_> {
     /// Runs an `INSERT … VALUES`, `UPDATE` or `DELETE` for each row of values in one round trip, and returns the number
     /// of changed rows. Except for inserts, no two may target the same row.
     pub async fn each(&self, sql: &str, rows: &[Vec<Value<'_>>]) -> Result<usize, Failure> {
-        if let [row] = rows { self.execute(sql, row).await } else { self.each_of_list(sql, rows).await }
+        if let [row] = rows {
+            self.execute(sql, row).await
+        } else {
+            self.each_of_list(sql, rows).await
+        }
     }
 
     /// Like [`Self::each`], with the statement for many rows even if there is one.
@@ -281,15 +316,27 @@ impl Sql<'_> {
 
     /// Runs an `INSERT … ON CONFLICT … DO NOTHING` for each row, whose first value is its id, and returns whether each
     /// was inserted. SQLite uses the change count, because `RETURNING` needs a statement journal and takes 50% longer.
-    pub async fn each_new(&self, insert: &str, rows: &[Vec<Value<'_>>]) -> Result<Vec<bool>, Failure> {
+    pub async fn each_new(
+        &self,
+        insert: &str,
+        rows: &[Vec<Value<'_>>],
+    ) -> Result<Vec<bool>, Failure> {
         if let Self::Sqlite(connection) = self {
             let insert = statement::for_sqlite(insert);
-            return rows.iter().map(|row| Ok(connection.execute(&insert, row)? > 0)).collect();
+            return rows
+                .iter()
+                .map(|row| Ok(connection.execute(&insert, row)? > 0))
+                .collect();
         }
         let read = |row: &mut Row<'_>| row.take::<[u8; 16]>();
-        let new = self.each_returning(&format!("{insert} RETURNING id"), rows, read).await?;
+        let new = self
+            .each_returning(&format!("{insert} RETURNING id"), rows, read)
+            .await?;
         let new: HashSet<[u8; 16]> = new.into_iter().collect();
-        Ok(rows.iter().map(|row| matches!(row.first(), Some(Value::Id(id)) if new.contains(id))).collect())
+        Ok(rows
+            .iter()
+            .map(|row| matches!(row.first(), Some(Value::Id(id)) if new.contains(id)))
+            .collect())
     }
 
     /// Like [`Self::each`], but reads the rows produced by `RETURNING`, or by a `SELECT`.
@@ -300,21 +347,31 @@ impl Sql<'_> {
         read: Decode<T>,
     ) -> Result<Vec<T>, Failure> {
         let mut found = Vec::new();
-        self.visit_each(sql, rows, &mut collecting(&mut found, read)).await?;
+        self.visit_each(sql, rows, &mut collecting(&mut found, read))
+            .await?;
         Ok(found)
     }
 
-    async fn visit_each(&self, sql: &str, rows: &[Vec<Value<'_>>], visit: Visit<'_>) -> Result<(), Failure> {
+    async fn visit_each(
+        &self,
+        sql: &str,
+        rows: &[Vec<Value<'_>>],
+        visit: Visit<'_>,
+    ) -> Result<(), Failure> {
         match (self, rows) {
             (_, []) => Ok(()),
             (_, [row]) => self.visit(sql, row, visit).await,
             (Self::Sqlite(connection), _) => {
                 let sql = statement::for_sqlite(sql);
-                rows.iter().try_for_each(|row| connection.visit(&sql, row, visit))
+                rows.iter()
+                    .try_for_each(|row| connection.visit(&sql, row, visit))
             }
             (Self::Postgres(connection), _) => {
                 let (sql, columns) = for_rows(connection, sql, rows).await?;
-                visit_postgres(&connection.query(&sql, &value::borrowed(&columns)).await?, visit)
+                visit_postgres(
+                    &connection.query(&sql, &value::borrowed(&columns)).await?,
+                    visit,
+                )
             }
         }
     }
@@ -348,6 +405,8 @@ async fn for_rows<'a>(
     rows: &'a [Vec<Value<'a>>],
 ) -> Result<(std::sync::Arc<str>, Vec<Value<'a>>), Failure> {
     let types = connection.types(&statement::for_postgres(sql)).await?;
-    let columns = (0..types.len()).map(|column| Value::Column(rows, column)).collect();
+    let columns = (0..types.len())
+        .map(|column| Value::Column(rows, column))
+        .collect();
     Ok((statement::for_rows(sql, &types), columns))
 }

@@ -25,7 +25,12 @@ pub fn before(request: &PageRequest) -> [u8; 16] {
 }
 
 /// Turns the rows that [`page_rows`] asked for into a page.
-pub fn page<T>(mut items: Vec<T>, limit: usize, total: u64, id: impl Fn(&T) -> [u8; 16]) -> Page<T> {
+pub fn page<T>(
+    mut items: Vec<T>,
+    limit: usize,
+    total: u64,
+    id: impl Fn(&T) -> [u8; 16],
+) -> Page<T> {
     let more = items.len() > limit;
     items.truncate(limit);
     let next = if more { items.last().map(id) } else { None };
@@ -56,12 +61,17 @@ pub fn place_bytes(seq: u64) -> [u8; 16] {
 /// Newest first: seqs below the cursor.
 #[must_use]
 pub fn place_after(request: &PageRequest) -> i64 {
-    request.after.map_or(i64::MAX, |after| whole(u128::from_be_bytes(after)))
+    request
+        .after
+        .map_or(i64::MAX, |after| whole(u128::from_be_bytes(after)))
 }
 
 /// The parameter list `?1, ?2, …`, with one entry per column.
 #[must_use]
 pub fn marks(columns: &str) -> String {
     let numbers = 1..=columns.split(',').count();
-    numbers.map(|number| format!("?{number}")).collect::<Vec<_>>().join(", ")
+    numbers
+        .map(|number| format!("?{number}"))
+        .collect::<Vec<_>>()
+        .join(", ")
 }

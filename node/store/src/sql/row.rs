@@ -18,8 +18,14 @@ use crate::damage::{Damage, is_json};
 
 /// A row, and which column is read next.
 pub enum Row<'r> {
-    Sqlite { row: &'r rusqlite::Row<'r>, next: usize },
-    Postgres { row: &'r tokio_postgres::Row, next: usize },
+    Sqlite {
+        row: &'r rusqlite::Row<'r>,
+        next: usize,
+    },
+    Postgres {
+        row: &'r tokio_postgres::Row,
+        next: usize,
+    },
 }
 
 /// A column value.
@@ -58,7 +64,10 @@ impl<'r> Cell<'r> {
 
     /// Deserializes JSON, or reports the `damage` and returns `None` if it is no JSON. JSON of another form fails, since a
     /// newer node may have written it.
-    pub(crate) fn document_unless<T: DeserializeOwned>(self, damage: Damage) -> Result<Option<T>, Failure> {
+    pub(crate) fn document_unless<T: DeserializeOwned>(
+        self,
+        damage: Damage,
+    ) -> Result<Option<T>, Failure> {
         match serde_json::from_slice(self.bytes()) {
             Ok(document) => Ok(Some(document)),
             Err(_) if is_json(self.bytes()) => Err(broken()),
@@ -104,7 +113,16 @@ impl<'r> FromSql<'r> for Cell<'r> {
     }
 
     fn accepts(kind: &Type) -> bool {
-        [Type::BOOL, Type::INT2, Type::INT4, Type::INT8, Type::FLOAT8, Type::BYTEA, Type::UUID].contains(kind)
+        [
+            Type::BOOL,
+            Type::INT2,
+            Type::INT4,
+            Type::INT8,
+            Type::FLOAT8,
+            Type::BYTEA,
+            Type::UUID,
+        ]
+        .contains(kind)
             || <&str as FromSql<'_>>::accepts(kind)
     }
 }
@@ -113,7 +131,8 @@ impl<'r> FromSql<'r> for Cell<'r> {
 #[must_use]
 pub fn broken() -> Failure {
     Damage::somewhere_in("an unknown table").report();
-    StoreError::Unavailable("a database row is damaged, or was written by a newer release".into()).into()
+    StoreError::Unavailable("a database row is damaged, or was written by a newer release".into())
+        .into()
 }
 
 impl<'r> Row<'r> {
@@ -127,7 +146,9 @@ impl<'r> Row<'r> {
                     ValueRef::Null => Cell::Null,
                     ValueRef::Integer(number) => Cell::Int(number),
                     ValueRef::Real(number) => Cell::Real(number),
-                    ValueRef::Text(text) => std::str::from_utf8(text).map_or(Cell::Bytes(text), Cell::Text),
+                    ValueRef::Text(text) => {
+                        std::str::from_utf8(text).map_or(Cell::Bytes(text), Cell::Text)
+                    }
                     ValueRef::Blob(bytes) => Cell::Bytes(bytes),
                 })
             }
@@ -163,13 +184,21 @@ pub trait Column<'r>: Sized {
 
 impl<'r, T: Column<'r>> Column<'r> for Option<T> {
     fn from_cell(cell: Cell<'r>) -> Option<Self> {
-        if matches!(cell, Cell::Null) { Some(None) } else { T::from_cell(cell).map(Some) }
+        if matches!(cell, Cell::Null) {
+            Some(None)
+        } else {
+            T::from_cell(cell).map(Some)
+        }
     }
 }
 
 impl Column<'_> for i64 {
     fn from_cell(cell: Cell<'_>) -> Option<Self> {
-        if let Cell::Int(number) = cell { Some(number) } else { None }
+        if let Cell::Int(number) = cell {
+            Some(number)
+        } else {
+            None
+        }
     }
 }
 
@@ -239,7 +268,11 @@ impl Column<'_> for Json {
 
 impl<'r> Column<'r> for &'r [u8] {
     fn from_cell(cell: Cell<'r>) -> Option<Self> {
-        if let Cell::Bytes(bytes) = cell { Some(bytes) } else { None }
+        if let Cell::Bytes(bytes) = cell {
+            Some(bytes)
+        } else {
+            None
+        }
     }
 }
 

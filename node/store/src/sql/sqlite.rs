@@ -28,7 +28,9 @@ impl Embedded {
     pub(crate) fn execute(&self, sql: &str, values: &[Value<'_>]) -> Result<usize, Failure> {
         let connection = self.lock();
         let mut statement = connection.prepare_cached(sql).map_err(sql_error)?;
-        Ok(statement.execute(rusqlite::params_from_iter(values)).map_err(sql_error)?)
+        Ok(statement
+            .execute(rusqlite::params_from_iter(values))
+            .map_err(sql_error)?)
     }
 
     /// Like [`Self::execute`], once for each row of values.
@@ -36,15 +38,26 @@ impl Embedded {
         let connection = self.lock();
         let mut statement = connection.prepare_cached(sql).map_err(sql_error)?;
         rows.iter()
-            .map(|row| Ok(statement.execute(rusqlite::params_from_iter(row)).map_err(sql_error)?))
+            .map(|row| {
+                Ok(statement
+                    .execute(rusqlite::params_from_iter(row))
+                    .map_err(sql_error)?)
+            })
             .sum()
     }
 
     /// Shows a query's rows to `visit`, as long as it wants more.
-    pub(super) fn visit(&self, sql: &str, values: &[Value<'_>], visit: Visit<'_>) -> Result<(), Failure> {
+    pub(super) fn visit(
+        &self,
+        sql: &str,
+        values: &[Value<'_>],
+        visit: Visit<'_>,
+    ) -> Result<(), Failure> {
         let connection = self.lock();
         let mut statement = connection.prepare_cached(sql).map_err(sql_error)?;
-        let mut found = statement.query(rusqlite::params_from_iter(values)).map_err(sql_error)?;
+        let mut found = statement
+            .query(rusqlite::params_from_iter(values))
+            .map_err(sql_error)?;
         while let Some(row) = found.next().map_err(sql_error)? {
             if !visit(&mut Row::Sqlite { row, next: 0 })? {
                 break;
@@ -56,7 +69,10 @@ impl Embedded {
 
 /// Runs a statement without values, compiled once.
 pub(crate) fn execute(connection: &Connection, sql: &str) -> StoreResult<()> {
-    connection.prepare_cached(sql).and_then(|mut statement| statement.execute([])).map_err(sql_error)?;
+    connection
+        .prepare_cached(sql)
+        .and_then(|mut statement| statement.execute([]))
+        .map_err(sql_error)?;
     Ok(())
 }
 
@@ -68,7 +84,8 @@ pub(crate) fn sql_error(error: rusqlite::Error) -> StoreError {
             if failure.code == rusqlite::ErrorCode::ConstraintViolation
                 && matches!(
                     failure.extended_code,
-                    rusqlite::ffi::SQLITE_CONSTRAINT_UNIQUE | rusqlite::ffi::SQLITE_CONSTRAINT_PRIMARYKEY
+                    rusqlite::ffi::SQLITE_CONSTRAINT_UNIQUE
+                        | rusqlite::ffi::SQLITE_CONSTRAINT_PRIMARYKEY
                 ) =>
         {
             StoreError::AlreadyExists

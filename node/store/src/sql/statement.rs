@@ -31,7 +31,9 @@ pub fn for_sqlite(sql: &str) -> Arc<str> {
 }
 
 pub fn for_postgres(sql: &str) -> Arc<str> {
-    kept(&POSTGRES, sql, |sql| with_marks(&without_hints(&on_one_line(sql)), "$"))
+    kept(&POSTGRES, sql, |sql| {
+        with_marks(&without_hints(&on_one_line(sql)), "$")
+    })
 }
 
 /// Rewrites a statement for PostgreSQL to take many rows, as one array of each of `types`.
@@ -72,7 +74,9 @@ const IN_SQLITE: &[(&str, &str)] = &[
 
 fn sqlite_text(sql: &str) -> String {
     let text = without_arrays(&without_locks(&without_casts(&on_one_line(sql))));
-    IN_SQLITE.iter().fold(text, |text, (there, here)| text.replace(there, here))
+    IN_SQLITE
+        .iter()
+        .fold(text, |text, (there, here)| text.replace(there, here))
 }
 
 /// Collapses whitespace to single spaces.
@@ -116,9 +120,15 @@ fn without_locks(sql: &str) -> String {
 
 /// Rewrites `= ANY(ARRAY(query))`, which makes PostgreSQL run the subquery once, to `IN (query)`.
 fn without_arrays(sql: &str) -> String {
-    let Some((before, rest)) = sql.split_once("= ANY(ARRAY(") else { return sql.to_owned() };
+    let Some((before, rest)) = sql.split_once("= ANY(ARRAY(") else {
+        return sql.to_owned();
+    };
     let (query, then) = rest.split_at(end_of_list(rest));
-    format!("{before}IN ({}{}", without_arrays(query), without_arrays(&then[1..]))
+    format!(
+        "{before}IN ({}{}",
+        without_arrays(query),
+        without_arrays(&then[1..])
+    )
 }
 
 /// Removes `INDEXED BY` hints.
@@ -145,7 +155,10 @@ fn rows_text(sql: &str, types: &[Type]) -> String {
     let sql = with_marks(&without_hints(&on_one_line(sql)), "x.c");
     if let Some((into, rest)) = sql.split_once(" VALUES (") {
         let (values, then) = rest.split_at(end_of_list(rest));
-        return format!("{into} SELECT {values} FROM unnest({arrays}) AS x ({names}){}", &then[1..]);
+        return format!(
+            "{into} SELECT {values} FROM unnest({arrays}) AS x ({names}){}",
+            &then[1..]
+        );
     }
     let from = match sql.split(' ').next() {
         Some("DELETE") => "USING",
@@ -177,7 +190,10 @@ fn condition_at(sql: &str) -> usize {
         let before = &sql[..at];
         before.matches('(').count() == before.matches(')').count()
     };
-    sql.match_indices(" WHERE ").map(|(at, _)| at).find(|at| depth(*at)).unwrap_or(sql.len())
+    sql.match_indices(" WHERE ")
+        .map(|(at, _)| at)
+        .find(|at| depth(*at))
+        .unwrap_or(sql.len())
 }
 
 #[cfg(test)]
@@ -197,14 +213,12 @@ mod tests {
             "SELECT sum(x)::bigint FROM t WHERE open = true AND id = ANY($1) AND at < greatest($2, $3::bigint) \
              FOR NO KEY UPDATE OF t SKIP LOCKED"
         );
-        let once =
-            "DELETE FROM t WHERE id = ANY(ARRAY(SELECT id FROM t WHERE (a = ?1) FOR UPDATE)) AND b = true";
+        let once = "DELETE FROM t WHERE id = ANY(ARRAY(SELECT id FROM t WHERE (a = ?1) FOR UPDATE)) AND b = true";
         assert_eq!(
             &*for_sqlite(once),
             "DELETE FROM t WHERE id IN (SELECT id FROM t WHERE (a = ?1)) AND b = 1"
         );
-        let inner =
-            "DELETE FROM t WHERE id IN (SELECT id FROM t LIMIT ?1 FOR UPDATE SKIP LOCKED) RETURNING id";
+        let inner = "DELETE FROM t WHERE id IN (SELECT id FROM t LIMIT ?1 FOR UPDATE SKIP LOCKED) RETURNING id";
         assert_eq!(
             &*for_sqlite(inner),
             "DELETE FROM t WHERE id IN (SELECT id FROM t LIMIT 0 + ?1) RETURNING id"
@@ -214,8 +228,12 @@ mod tests {
     #[test]
     fn sqlite_compiles_a_query_with_a_limit_once() {
         let connection = rusqlite::Connection::open_in_memory().unwrap();
-        connection.execute_batch("CREATE TABLE t (id INTEGER); INSERT INTO t VALUES (1), (2), (3)").unwrap();
-        let mut query = connection.prepare(&for_sqlite("SELECT id FROM t ORDER BY id LIMIT ?1")).unwrap();
+        connection
+            .execute_batch("CREATE TABLE t (id INTEGER); INSERT INTO t VALUES (1), (2), (3)")
+            .unwrap();
+        let mut query = connection
+            .prepare(&for_sqlite("SELECT id FROM t ORDER BY id LIMIT ?1"))
+            .unwrap();
         for limit in 0..3_usize {
             assert_eq!(query.query_map([limit], |_| Ok(())).unwrap().count(), limit);
         }

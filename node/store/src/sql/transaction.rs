@@ -20,7 +20,10 @@ use super::{Failure, Sql};
 /// It is a macro because only code that knows an async closure's type can tell that the closure's future is `Send`.
 macro_rules! transaction {
     (|$sql:ident| $statements:expr) => {
-        $crate::sql::Transaction::new(async move |$sql| $statements, |closure, sql| Box::pin(closure(sql)))
+        $crate::sql::Transaction::new(
+            async move |$sql| $statements,
+            |closure, sql| Box::pin(closure(sql)),
+        )
     };
 }
 pub(crate) use transaction;
@@ -43,7 +46,10 @@ impl<T: Send + 'static> Transaction<T> {
     where
         F: AsyncFn(&Sql<'_>) -> Result<T, Failure> + Send + Sync + 'static,
     {
-        Self { statements: Statements(Box::new((closure, call))), output: PhantomData }
+        Self {
+            statements: Statements(Box::new((closure, call))),
+            output: PhantomData,
+        }
     }
 }
 
@@ -101,16 +107,18 @@ impl<T: 'static> Future for Typed<'_, T> {
     type Output = StoreResult<T>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Poll::Ready(match ready!(self.0.as_mut().poll(context)).map(Output::downcast) {
-            Ok(Ok(result)) => Ok(*result),
-            Ok(Err(_)) => Err(StoreError::Unavailable(
-                "internal error: a transaction returned an unexpected type".into(),
-            )),
-            Err(error) => {
-                crate::metrics::count_failure(&error);
-                Err(error)
-            }
-        })
+        Poll::Ready(
+            match ready!(self.0.as_mut().poll(context)).map(Output::downcast) {
+                Ok(Ok(result)) => Ok(*result),
+                Ok(Err(_)) => Err(StoreError::Unavailable(
+                    "internal error: a transaction returned an unexpected type".into(),
+                )),
+                Err(error) => {
+                    crate::metrics::count_failure(&error);
+                    Err(error)
+                }
+            },
+        )
     }
 }
 

@@ -172,10 +172,20 @@ impl rusqlite::ToSql for Value<'_> {
             Self::Id(id) => ValueRef::Blob(id),
             Self::Ids(ids) => return list(ids.iter().map(|id| Owned::Blob(id.to_vec())).collect()),
             Self::Ints(numbers) => {
-                return list(numbers.iter().map(|number| Owned::Integer(*number)).collect());
+                return list(
+                    numbers
+                        .iter()
+                        .map(|number| Owned::Integer(*number))
+                        .collect(),
+                );
             }
             Self::Texts(texts) => {
-                return list(texts.iter().map(|text| Owned::Text((*text).to_owned())).collect());
+                return list(
+                    texts
+                        .iter()
+                        .map(|text| Owned::Text((*text).to_owned()))
+                        .collect(),
+                );
             }
         }))
     }
@@ -216,7 +226,12 @@ impl ToSql for Value<'_> {
             Self::Text(text) => text.to_sql(kind, out),
             Self::Bytes(bytes) => (&**bytes).to_sql(kind, out),
             Self::Id(id) => Uuid(*id).to_sql(kind, out),
-            Self::Ids(ids) => ids.iter().copied().map(Uuid).collect::<Vec<_>>().to_sql(kind, out),
+            Self::Ids(ids) => ids
+                .iter()
+                .copied()
+                .map(Uuid)
+                .collect::<Vec<_>>()
+                .to_sql(kind, out),
             Self::Ints(numbers) => numbers.to_sql(kind, out),
             Self::Texts(texts) => texts.to_sql(kind, out),
             Self::Column(rows, column) => {
@@ -236,5 +251,8 @@ impl ToSql for Value<'_> {
 
 /// Converts to tokio-postgres parameters.
 pub(super) fn borrowed<'a>(values: &'a [Value<'a>]) -> Vec<&'a (dyn ToSql + Sync)> {
-    values.iter().map(|value| value as &(dyn ToSql + Sync)).collect()
+    values
+        .iter()
+        .map(|value| value as &(dyn ToSql + Sync))
+        .collect()
 }

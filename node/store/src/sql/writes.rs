@@ -26,7 +26,11 @@ impl<'a> Writes<'a> {
     }
 
     /// Like [`Self::run`]. The transaction fails with `Conflict` unless the condition holds, which may use the value as `?1`.
-    pub async fn run_if(&self, sql: &Sql<'_>, required: Option<(&str, i64)>) -> Result<(), Failure> {
+    pub async fn run_if(
+        &self,
+        sql: &Sql<'_>,
+        required: Option<(&str, i64)>,
+    ) -> Result<(), Failure> {
         if self.statements.is_empty() {
             return Ok(());
         }
@@ -34,7 +38,9 @@ impl<'a> Writes<'a> {
             self.run_each(sql).await?;
             return match required {
                 Some((condition, value))
-                    if !sql.exists(&format!("SELECT 1 WHERE {condition}"), &[value.into()]).await? =>
+                    if !sql
+                        .exists(&format!("SELECT 1 WHERE {condition}"), &[value.into()])
+                        .await? =>
                 {
                     Err(StoreError::Conflict.into())
                 }
@@ -49,7 +55,9 @@ impl<'a> Writes<'a> {
             )
         });
         values.extend(required.map(|(_, value)| Value::from(value)));
-        connection.defer(&format!("{with} SELECT {check}"), &value::borrowed(&values)).await
+        connection
+            .defer(&format!("{with} SELECT {check}"), &value::borrowed(&values))
+            .await
     }
 
     /// Runs the writes together with a query for one row, without parameters. `None` if there is nothing to write.
@@ -67,7 +75,9 @@ impl<'a> Writes<'a> {
             return sql.optional(query, &[], read).await;
         };
         let (with, values) = self.combined(connection).await?;
-        let rows = connection.query(&format!("{with} {query}"), &value::borrowed(&values)).await?;
+        let rows = connection
+            .query(&format!("{with} {query}"), &value::borrowed(&values))
+            .await?;
         let mut found = Vec::new();
         visit_postgres(&rows, &mut collecting(&mut found, read))?;
         Ok(found.pop())
@@ -92,7 +102,11 @@ impl<'a> Writes<'a> {
             } else {
                 (statement::for_postgres(statement), rows.concat())
             };
-            parts.push(format!("write{} AS ({})", parts.len(), statement::renumbered(&text, values.len())));
+            parts.push(format!(
+                "write{} AS ({})",
+                parts.len(),
+                statement::renumbered(&text, values.len())
+            ));
             values.extend(own_values);
         }
         Ok((format!("WITH {}", parts.join(", ")), values))

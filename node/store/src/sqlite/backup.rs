@@ -20,8 +20,7 @@ use crate::migrations;
 use crate::sql::sqlite::sql_error;
 
 /// Tells the next node that starts to recover from a restore. `?1` is the time in milliseconds, as big-endian bytes.
-pub(crate) const MARK_RESTORED: &str =
-    "INSERT INTO meta (key, value) VALUES ('restored_at', ?1) ON CONFLICT (key) DO UPDATE SET value = ?1";
+pub(crate) const MARK_RESTORED: &str = "INSERT INTO meta (key, value) VALUES ('restored_at', ?1) ON CONFLICT (key) DO UPDATE SET value = ?1";
 
 /// The analytics database is stored in pieces of this size.
 const PIECE_BYTES: usize = 1024 * 1024;
@@ -60,16 +59,24 @@ pub(crate) fn is_full(path: &Path) -> bool {
 pub fn back_up(folder: &Path, file: &Path, replace: bool) -> StoreResult<()> {
     let store = folder.join(STORE);
     if !is_full(&store) {
-        return Err(refused(format!("there is no store in {}", folder.display())));
+        return Err(refused(format!(
+            "there is no store in {}",
+            folder.display()
+        )));
     }
-    let is_in_store = [STORE, FIGURES].iter().any(|name| same_file(&folder.join(name), file));
+    let is_in_store = [STORE, FIGURES]
+        .iter()
+        .any(|name| same_file(&folder.join(name), file));
     if is_in_store || (file.exists() && !replace) {
         let advice = if is_in_store {
             "it is the store itself, so choose another path"
         } else {
             "pass --overwrite to replace it"
         };
-        return Err(refused(format!("{} already exists: {advice}", file.display())));
+        return Err(refused(format!(
+            "{} already exists: {advice}",
+            file.display()
+        )));
     }
     let partial = Partial::of(file)?;
     copy(&store, &partial.path)?;
@@ -112,14 +119,23 @@ impl Partial {
         let file = private_files::open(&path).map_err(failed("write", &path))?;
         // Discard anything left by a killed process.
         file.set_len(0).map_err(failed("write", &path))?;
-        Ok(Self { path, file, _lock: lock })
+        Ok(Self {
+            path,
+            file,
+            _lock: lock,
+        })
     }
 
     fn become_whole(self, file: &Path) -> StoreResult<()> {
         self.file.sync_all().map_err(failed("write", &self.path))?;
         std::fs::rename(&self.path, file).map_err(failed("write", file))?;
-        let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        File::open(folder).and_then(|folder| folder.sync_all()).map_err(failed("write", file))
+        let folder = file
+            .parent()
+            .filter(|folder| !folder.as_os_str().is_empty())
+            .unwrap_or(Path::new("."));
+        File::open(folder)
+            .and_then(|folder| folder.sync_all())
+            .map_err(failed("write", file))
     }
 }
 
@@ -134,12 +150,16 @@ impl Drop for Partial {
 /// Writes a consistent snapshot of a database to an empty file.
 fn copy(from: &Path, to: &Path) -> StoreResult<()> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let failed = |error: rusqlite::Error| refused(format!("cannot copy {}: {error}", from.display()));
+    let failed =
+        |error: rusqlite::Error| refused(format!("cannot copy {}: {error}", from.display()));
     let connection = Connection::open_with_flags(from, flags).map_err(failed)?;
     configure(&connection)?;
-    let to = to
-        .to_str()
-        .ok_or_else(|| refused(format!("the path {} is not UTF-8. Choose another path", to.display())))?;
+    let to = to.to_str().ok_or_else(|| {
+        refused(format!(
+            "the path {} is not UTF-8. Choose another path",
+            to.display()
+        ))
+    })?;
     connection.execute("VACUUM INTO ?1", [to]).map_err(failed)?;
     Ok(())
 }
@@ -149,7 +169,9 @@ fn take_in(backup: &Path, file: &Path) -> StoreResult<()> {
     let mut connection = scratch(backup)?;
     let transaction = connection.transaction().map_err(sql_error)?;
     transaction
-        .execute_batch("CREATE TABLE backup_figures (piece INTEGER PRIMARY KEY, bytes BLOB NOT NULL) STRICT")
+        .execute_batch(
+            "CREATE TABLE backup_figures (piece INTEGER PRIMARY KEY, bytes BLOB NOT NULL) STRICT",
+        )
         .map_err(sql_error)?;
     let mut from = File::open(file).map_err(failed("read", file))?;
     for number in 0_i64.. {
@@ -160,7 +182,10 @@ fn take_in(backup: &Path, file: &Path) -> StoreResult<()> {
             break;
         }
         transaction
-            .execute("INSERT INTO backup_figures (piece, bytes) VALUES (?1, ?2)", params![number, piece])
+            .execute(
+                "INSERT INTO backup_figures (piece, bytes) VALUES (?1, ?2)",
+                params![number, piece],
+            )
             .map_err(sql_error)?;
     }
     transaction.commit().map_err(sql_error)
@@ -169,17 +194,26 @@ fn take_in(backup: &Path, file: &Path) -> StoreResult<()> {
 /// Opens a private database without a journal, since it is discarded on failure.
 pub(crate) fn scratch(path: &Path) -> StoreResult<Connection> {
     let connection = Connection::open(path).map_err(sql_error)?;
-    connection.pragma_update(None, "journal_mode", "OFF").map_err(sql_error)?;
-    connection.pragma_update(None, "synchronous", "OFF").map_err(sql_error)?;
+    connection
+        .pragma_update(None, "journal_mode", "OFF")
+        .map_err(sql_error)?;
+    connection
+        .pragma_update(None, "synchronous", "OFF")
+        .map_err(sql_error)?;
     Ok(connection)
 }
 
 /// Runs SQLite's integrity check.
 fn check(path: &Path) -> StoreResult<()> {
     let connection = Connection::open(path).map_err(sql_error)?;
-    let found: String =
-        connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0)).map_err(sql_error)?;
-    if found == "ok" { Ok(()) } else { Err(refused(format!("{} is damaged: {found}", path.display()))) }
+    let found: String = connection
+        .query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))
+        .map_err(sql_error)?;
+    if found == "ok" {
+        Ok(())
+    } else {
+        Err(refused(format!("{} is damaged: {found}", path.display())))
+    }
 }
 
 /// Restores a backup into a folder. Fails if the backup is incomplete or too new, or if the folder is in use, is not
@@ -189,7 +223,10 @@ pub fn restore(folder: &Path, file: &Path, replace: bool, now: Timestamp) -> Sto
         return Err(refused(format!("there is no file {}", file.display())));
     }
     if !is_full(file) {
-        return Err(refused(format!("{} is not a backup: the file is empty", file.display())));
+        return Err(refused(format!(
+            "{} is not a backup: the file is empty",
+            file.display()
+        )));
     }
     let _lock = folder::lock(folder)?;
     let (store, figures) = (folder.join(STORE), folder.join(FIGURES));
@@ -202,12 +239,19 @@ pub fn restore(folder: &Path, file: &Path, replace: bool, now: Timestamp) -> Sto
     let partial = Partial::of(&store)?;
     let mut from = File::open(file).map_err(failed("read", file))?;
     std::io::copy(&mut from, &mut &partial.file).map_err(failed("copy", file))?;
-    let not_ours =
-        |error| refused(format!("{} is not a backup of a Muster store: {}", file.display(), problem(error)));
+    let not_ours = |error| {
+        refused(format!(
+            "{} is not a backup of a Muster store: {}",
+            file.display(),
+            problem(error)
+        ))
+    };
     check(&partial.path).map_err(not_ours)?;
     let connection = scratch(&partial.path)?;
     migrations::check(&connection).map_err(not_ours)?;
-    connection.execute(MARK_RESTORED, params![now.unix_ms().to_be_bytes().to_vec()]).map_err(sql_error)?;
+    connection
+        .execute(MARK_RESTORED, params![now.unix_ms().to_be_bytes().to_vec()])
+        .map_err(sql_error)?;
     let with_figures = Partial::of(&figures)?;
     take_out(&connection, &with_figures)?;
     connection.close().map_err(|(_, error)| sql_error(error))?;
@@ -223,7 +267,8 @@ pub(crate) fn install(folder: &Path, partial: Partial, with_figures: Partial) ->
         settle(old)?;
     }
     for made in [&with_figures.path, &partial.path, &folder.join(LOCK)] {
-        private_files::give_to_owner_of_folder(made).map_err(failed("change the owner of", made))?;
+        private_files::give_to_owner_of_folder(made)
+            .map_err(failed("change the owner of", made))?;
     }
     // The mark was about the store that is replaced.
     let _was_there = std::fs::remove_file(folder.join(COPIED));
@@ -234,21 +279,29 @@ pub(crate) fn install(folder: &Path, partial: Partial, with_figures: Partial) ->
 /// Extracts the analytics database into its own file and removes it from the restored store.
 fn take_out(backup: &Connection, figures: &Partial) -> StoreResult<()> {
     let sql = "SELECT count(*) FROM sqlite_schema WHERE name = 'backup_figures'";
-    let there: i64 = backup.query_row(sql, [], |row| row.get(0)).map_err(sql_error)?;
+    let there: i64 = backup
+        .query_row(sql, [], |row| row.get(0))
+        .map_err(sql_error)?;
     if there == 0 {
         // A manual copy of the store has no analytics table.
         return Ok(());
     }
     let mut file = &figures.file;
-    file.seek(SeekFrom::Start(0)).map_err(failed("write", &figures.path))?;
-    let mut pieces = backup.prepare("SELECT bytes FROM backup_figures ORDER BY piece").map_err(sql_error)?;
+    file.seek(SeekFrom::Start(0))
+        .map_err(failed("write", &figures.path))?;
+    let mut pieces = backup
+        .prepare("SELECT bytes FROM backup_figures ORDER BY piece")
+        .map_err(sql_error)?;
     let mut pieces = pieces.query([]).map_err(sql_error)?;
     while let Some(piece) = pieces.next().map_err(sql_error)? {
         let bytes: Vec<u8> = piece.get(0).map_err(sql_error)?;
-        file.write_all(&bytes).map_err(failed("write", &figures.path))?;
+        file.write_all(&bytes)
+            .map_err(failed("write", &figures.path))?;
     }
     drop(pieces);
-    backup.execute_batch("DROP TABLE backup_figures").map_err(sql_error)
+    backup
+        .execute_batch("DROP TABLE backup_figures")
+        .map_err(sql_error)
 }
 
 /// Makes the old database a single file with a WAL checkpoint, so that it can be replaced atomically.
@@ -289,19 +342,37 @@ mod tests {
     use crate::{SqlFigures, SqlStore};
 
     fn chunk(seq: u64) -> Chunk {
-        Chunk { seq, body: Json::of(&format!("chunk {seq}")), idempotency_key: None }
+        Chunk {
+            seq,
+            body: Json::of(&format!("chunk {seq}")),
+            idempotency_key: None,
+        }
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn what_was_acknowledged_before_is_in_a_backup_of_a_busy_store_which_goes_on_elsewhere() {
         let place = tempfile::tempdir().unwrap();
-        let (folder, file, other) =
-            (place.path().join("data"), place.path().join("backup.db"), place.path().join("other"));
+        let (folder, file, other) = (
+            place.path().join("data"),
+            place.path().join("backup.db"),
+            place.path().join("other"),
+        );
         let store = Arc::new(SqlStore::embedded(&folder, &Limits::default()).unwrap());
         let figures = SqlFigures::embedded(&folder).unwrap();
-        let (client, provider) = (add_agent(&*store, 1, None).await, add_agent(&*store, 2, None).await);
-        let counted = Figures { chunks: 7, ..Figures::default() };
-        let entry = Entry { agent: client.id, minute: at(0), capability: "a".into(), figures: counted };
+        let (client, provider) = (
+            add_agent(&*store, 1, None).await,
+            add_agent(&*store, 2, None).await,
+        );
+        let counted = Figures {
+            chunks: 7,
+            ..Figures::default()
+        };
+        let entry = Entry {
+            agent: client.id,
+            minute: at(0),
+            capability: "a".into(),
+            figures: counted,
+        };
         figures.add_figures(vec![entry]).await.unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let mut producers = Vec::new();
@@ -314,7 +385,9 @@ mod tests {
             let producing = tokio::spawn(async move {
                 while !stop.load(Ordering::SeqCst) {
                     let seq = last.load(Ordering::SeqCst) + 1;
-                    append(&*store, append_of(order.id, epoch, vec![chunk(seq)])).await.unwrap();
+                    append(&*store, append_of(order.id, epoch, vec![chunk(seq)]))
+                        .await
+                        .unwrap();
                     last.store(seq, Ordering::SeqCst);
                 }
             });
@@ -322,16 +395,34 @@ mod tests {
         }
         for round in 0..3 {
             tokio::time::sleep(Duration::from_millis(200)).await;
-            let before: Vec<u64> = producers.iter().map(|(_, last, _)| last.load(Ordering::SeqCst)).collect();
+            let before: Vec<u64> = producers
+                .iter()
+                .map(|(_, last, _)| last.load(Ordering::SeqCst))
+                .collect();
             assert!(before.iter().all(|last| *last > 0));
             let (from, to) = (folder.clone(), file.clone());
-            tokio::task::spawn_blocking(move || back_up(&from, &to, round > 0)).await.unwrap().unwrap();
+            tokio::task::spawn_blocking(move || back_up(&from, &to, round > 0))
+                .await
+                .unwrap()
+                .unwrap();
             restore(&other, &file, round > 0, Timestamp::default()).unwrap();
             let copy = SqlStore::embedded(&other, &Limits::default()).unwrap();
             for ((id, ..), before) in producers.iter().zip(before) {
-                let chunks = copy.read_chunks(*id, 0, u64::MAX >> 1, usize::MAX).await.unwrap();
-                assert!(chunks.len() as u64 >= before, "{} of {before}", chunks.len());
-                assert!(chunks.iter().zip(1..).all(|(found, seq)| *found == chunk(seq)));
+                let chunks = copy
+                    .read_chunks(*id, 0, u64::MAX >> 1, usize::MAX)
+                    .await
+                    .unwrap();
+                assert!(
+                    chunks.len() as u64 >= before,
+                    "{} of {before}",
+                    chunks.len()
+                );
+                assert!(
+                    chunks
+                        .iter()
+                        .zip(1..)
+                        .all(|(found, seq)| *found == chunk(seq))
+                );
                 // The stream continues in the copy at the seq that it had reached.
                 let head = copy.claim_stream(*id, 0, 0).await.unwrap();
                 let next = append_of(*id, head.epoch, vec![chunk(head.last_seq + 1)]);
@@ -340,8 +431,15 @@ mod tests {
             copy.create_user(user(1)).await.unwrap();
             copy.close().await;
             let copied = SqlFigures::embedded(&other).unwrap();
-            let query = Query { agents: vec![client.id], interval: Interval::Day, from: at(-86_400_000) };
-            assert_eq!(copied.figures_by_interval(query).await.unwrap()[0].1.chunks, 7);
+            let query = Query {
+                agents: vec![client.id],
+                interval: Interval::Day,
+                from: at(-86_400_000),
+            };
+            assert_eq!(
+                copied.figures_by_interval(query).await.unwrap()[0].1.chunks,
+                7
+            );
             copied.close_figures().await;
         }
         stop.store(true, Ordering::SeqCst);
@@ -349,12 +447,18 @@ mod tests {
             producing.await.unwrap();
         }
         let names = |path: &Path| {
-            let entries = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().file_name());
+            let entries = std::fs::read_dir(path)
+                .unwrap()
+                .map(|entry| entry.unwrap().file_name());
             let mut names: Vec<_> = entries.map(|name| name.into_string().unwrap()).collect();
             names.sort();
             names
         };
-        assert_eq!(names(place.path()), ["backup.db", "data", "other"], "nothing half done is left");
+        assert_eq!(
+            names(place.path()),
+            ["backup.db", "data", "other"],
+            "nothing half done is left"
+        );
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
         store.close().await;
     }
@@ -379,7 +483,10 @@ mod tests {
         let bytes = std::fs::read(&file).unwrap();
         std::fs::write(&torn, &bytes[..bytes.len() / 2]).unwrap();
         let other = place.path().join("other.db");
-        Connection::open(&other).unwrap().execute_batch("CREATE TABLE x (y)").unwrap();
+        Connection::open(&other)
+            .unwrap()
+            .execute_batch("CREATE TABLE x (y)")
+            .unwrap();
         let text = place.path().join("text");
         std::fs::write(&text, "no database").unwrap();
         let new = place.path().join("new");
@@ -396,7 +503,10 @@ mod tests {
             assert!(!new.join(STORE).exists(), "a store that nobody has made");
         }
         let store = SqlStore::embedded(&folder, &Limits::default()).unwrap();
-        assert!(store.user(user(2).id).await.is_ok(), "what was there is there");
+        assert!(
+            store.user(user(2).id).await.is_ok(),
+            "what was there is there"
+        );
         store.close().await;
         drop(store);
         restore(&folder, &file, true, Timestamp::default()).unwrap();

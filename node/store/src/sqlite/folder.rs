@@ -25,17 +25,24 @@ pub fn lock(folder: &Path) -> StoreResult<File> {
     };
     check_name(folder)?;
     private_files::make_folder(folder).map_err(|error| failed("cannot create", error))?;
-    let lock = private_files::open(&folder.join(LOCK)).map_err(|error| failed("cannot lock", error))?;
-    lock.try_lock()
-        .map_err(|_| StoreError::Unavailable(format!("{} is in use by another process", folder.display())))?;
+    let lock =
+        private_files::open(&folder.join(LOCK)).map_err(|error| failed("cannot lock", error))?;
+    lock.try_lock().map_err(|_| {
+        StoreError::Unavailable(format!("{} is in use by another process", folder.display()))
+    })?;
     Ok(lock)
 }
 
 /// Keeps nodes out of a folder without writing to it. One without a lock file has no node.
 pub fn lock_for_reading(folder: &Path) -> StoreResult<Option<File>> {
-    let Ok(lock) = File::open(folder.join(LOCK)) else { return Ok(None) };
+    let Ok(lock) = File::open(folder.join(LOCK)) else {
+        return Ok(None);
+    };
     lock.try_lock_shared().map_err(|_| {
-        StoreError::Unavailable(format!("{} is in use by a node: stop it first", folder.display()))
+        StoreError::Unavailable(format!(
+            "{} is in use by a node: stop it first",
+            folder.display()
+        ))
     })?;
     Ok(Some(lock))
 }
@@ -79,7 +86,9 @@ pub fn protect(folder: &Path, allow_readable: bool) -> StoreResult<()> {
         let path = folder.join(name);
         database(&path)?;
         for file in beside(&path) {
-            let Err(error) = private_files::protect(&file) else { continue };
+            let Err(error) = private_files::protect(&file) else {
+                continue;
+            };
             if !allow_readable {
                 return Err(StoreError::Unavailable(format!(
                     "{error}. To start anyway, set `store.allow_readable_files = true`"
@@ -95,9 +104,9 @@ pub fn protect(folder: &Path, allow_readable: bool) -> StoreResult<()> {
 /// Creates the empty database file first, because SQLite would make it world-readable.
 pub fn database(path: &Path) -> StoreResult<()> {
     let opened = private_files::open(path);
-    opened
-        .map(drop)
-        .map_err(|error| StoreError::Unavailable(format!("cannot open {}: {error}", path.display())))
+    opened.map(drop).map_err(|error| {
+        StoreError::Unavailable(format!("cannot open {}: {error}", path.display()))
+    })
 }
 
 /// A database and its sidecar files. Symlinks are resolved, because SQLite names sidecars after the real file.
@@ -108,7 +117,11 @@ fn beside(path: &Path) -> Vec<PathBuf> {
         name.push(end);
         PathBuf::from(name)
     };
-    FILE_SUFFIXES.iter().map(with).filter(|file| file.exists()).collect()
+    FILE_SUFFIXES
+        .iter()
+        .map(with)
+        .filter(|file| file.exists())
+        .collect()
 }
 
 /// Manual copies hold the same secrets. Best effort, because the node does not own them.
@@ -116,7 +129,9 @@ fn protect_copies(folder: &Path) {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     for entry in entries {
         let name = entry.file_name();
-        let is_copy = [STORE, FIGURES].iter().any(|own| name.as_encoded_bytes().starts_with(own.as_bytes()));
+        let is_copy = [STORE, FIGURES]
+            .iter()
+            .any(|own| name.as_encoded_bytes().starts_with(own.as_bytes()));
         if is_copy && let Err(error) = private_files::protect(&entry.path()) {
             tracing::warn!(%error, "a copy of the store is readable by other users");
         }
@@ -137,8 +152,11 @@ mod tests {
 
     fn modes(folder: &Path) -> BTreeMap<String, u32> {
         let entries = std::fs::read_dir(folder).unwrap().map(Result::unwrap);
-        let mode = |entry: &std::fs::DirEntry| entry.metadata().unwrap().permissions().mode() & 0o777;
-        entries.map(|entry| (entry.file_name().into_string().unwrap(), mode(&entry))).collect()
+        let mode =
+            |entry: &std::fs::DirEntry| entry.metadata().unwrap().permissions().mode() & 0o777;
+        entries
+            .map(|entry| (entry.file_name().into_string().unwrap(), mode(&entry)))
+            .collect()
     }
 
     #[tokio::test]
@@ -158,10 +176,20 @@ mod tests {
                 "analytics.db",
                 "analytics.db-wal",
             ] {
-                assert!(found.contains_key(name), "{round}: {name} is not in {found:?}");
+                assert!(
+                    found.contains_key(name),
+                    "{round}: {name} is not in {found:?}"
+                );
             }
-            assert!(found.values().all(|mode| *mode == 0o600), "{round}: {found:?}");
-            assert_eq!(folder.metadata().unwrap().permissions().mode() & 0o777, 0o700, "{round}");
+            assert!(
+                found.values().all(|mode| *mode == 0o600),
+                "{round}: {found:?}"
+            );
+            assert_eq!(
+                folder.metadata().unwrap().permissions().mode() & 0o777,
+                0o700,
+                "{round}"
+            );
             // The store's writer would otherwise delete files while they are listed.
             store.close().await;
             drop(store);

@@ -23,12 +23,15 @@ pub fn inspect(file: &Path, read_pages: bool) -> StoreResult<()> {
     if !read_pages {
         return Ok(());
     }
-    let found: String =
-        connection.query_row("PRAGMA quick_check(1)", [], |row| row.get(0)).map_err(sql_error)?;
+    let found: String = connection
+        .query_row("PRAGMA quick_check(1)", [], |row| row.get(0))
+        .map_err(sql_error)?;
     if found == "ok" {
         Ok(())
     } else {
-        Err(StoreError::Unavailable(format!("the database is damaged: {found}")))
+        Err(StoreError::Unavailable(format!(
+            "the database is damaged: {found}"
+        )))
     }
 }
 
@@ -48,20 +51,29 @@ pub fn damage(file: &Path, read_all: bool) -> StoreResult<BTreeSet<Damage>> {
 
 /// Opens a database for reading, and leaves its files as they are.
 pub(crate) fn open_untouched(file: &Path) -> StoreResult<Connection> {
-    let file = file.canonicalize().map_err(|error| StoreError::Unavailable(error.to_string()))?;
+    let file = file
+        .canonicalize()
+        .map_err(|error| StoreError::Unavailable(error.to_string()))?;
     let name = file.to_string_lossy();
     // Without these options even a read-only connection creates or rewrites the sidecar files.
-    let has = |suffix| Path::new(&format!("{name}{suffix}")).metadata().is_ok_and(|file| file.len() > 0);
+    let has = |suffix| {
+        Path::new(&format!("{name}{suffix}"))
+            .metadata()
+            .is_ok_and(|file| file.len() > 0)
+    };
     let option = match (has("-shm"), has("-wal")) {
         (true, _) => "readonly_shm=1",
         // A log that was copied without its index cannot be read until there is one.
         (false, true) => "mode=ro",
         (false, false) => "immutable=1",
     };
-    let escaped = name.replace('%', "%25").replace('?', "%3f").replace('#', "%23");
+    let escaped = name
+        .replace('%', "%25")
+        .replace('?', "%3f")
+        .replace('#', "%23");
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
-    let connection =
-        Connection::open_with_flags(format!("file:{escaped}?{option}"), flags).map_err(sql_error)?;
+    let connection = Connection::open_with_flags(format!("file:{escaped}?{option}"), flags)
+        .map_err(sql_error)?;
     configure(&connection)?;
     Ok(connection)
 }

@@ -81,14 +81,24 @@ impl Database {
         let path = folder.join(folder::STORE);
         let connection = Connection::open(&path).map_err(sql_error)?;
         vacuum::configure(&connection)?;
-        connection.pragma_update(None, "journal_mode", "WAL").map_err(sql_error)?;
+        connection
+            .pragma_update(None, "journal_mode", "WAL")
+            .map_err(sql_error)?;
         // Sync every commit before acknowledging it, to survive a machine failure as well as a process crash.
-        connection.pragma_update(None, "synchronous", "FULL").map_err(sql_error)?;
+        connection
+            .pragma_update(None, "synchronous", "FULL")
+            .map_err(sql_error)?;
         // Concurrent streams dirty the same pages repeatedly, so rarer WAL checkpoints copy fewer pages.
-        connection.pragma_update(None, "wal_autocheckpoint", WAL_PAGES).map_err(sql_error)?;
+        connection
+            .pragma_update(None, "wal_autocheckpoint", WAL_PAGES)
+            .map_err(sql_error)?;
         // Without a limit, the log's file would keep the size of the largest transaction, such as a migration.
-        connection.pragma_update(None, "journal_size_limit", 8 * WAL_PAGES * 4_096).map_err(sql_error)?;
-        connection.pragma_update(None, "foreign_keys", true).map_err(sql_error)?;
+        connection
+            .pragma_update(None, "journal_size_limit", 8 * WAL_PAGES * 4_096)
+            .map_err(sql_error)?;
+        connection
+            .pragma_update(None, "foreign_keys", true)
+            .map_err(sql_error)?;
         configure(&connection)?;
         let mut connection = Embedded::new(connection);
         migrations::without_table_checks(&mut connection, migrations::sqlite)?;
@@ -102,12 +112,20 @@ impl Database {
             );
         }
         // Statement journals would spill to disk at 64 KiB. Set after the migrations, which may sort a whole table.
-        connection.lock().pragma_update(None, "temp_store", "MEMORY").map_err(sql_error)?;
+        connection
+            .lock()
+            .pragma_update(None, "temp_store", "MEMORY")
+            .map_err(sql_error)?;
         let readers = Arc::new(Readers::open(&path, READERS)?);
-        let journal = Journal::load(&connection.lock(), limits.store_journal_bytes_max, begin_tasks)?;
+        let journal = Journal::load(
+            &connection.lock(),
+            limits.store_journal_bytes_max,
+            begin_tasks,
+        )?;
         let memtable = journal.memtable();
-        let writer = Writer::start(connection, journal, limits)
-            .map_err(|error| StoreError::Unavailable(format!("cannot start the writer's thread: {error}")))?;
+        let writer = Writer::start(connection, journal, limits).map_err(|error| {
+            StoreError::Unavailable(format!("cannot start the writer's thread: {error}"))
+        })?;
         Ok(Self {
             folder: folder.to_owned(),
             writer,
@@ -164,7 +182,11 @@ impl Database {
         let has_room = transaction!(|sql| vacuum::has_room(sql).await);
         let has_room = Typed::<bool>::new(self.read(has_room.statements)).await?;
         if has_room {
-            self.write(Vec::new(), transaction!(|sql| vacuum::step(sql).await).statements).await?;
+            self.write(
+                Vec::new(),
+                transaction!(|sql| vacuum::step(sql).await).statements,
+            )
+            .await?;
         } else if self.is_log_due.load(Ordering::Relaxed) {
             self.clear_journals().await?;
         }
@@ -184,11 +206,15 @@ impl Database {
 /// The store is in use, or cannot be written.
 pub fn create_indexes(folder: &Path) -> StoreResult<()> {
     let _lock = folder::lock(folder)?;
-    let connection =
-        Connection::open_with_flags(folder.join(folder::STORE), OpenFlags::SQLITE_OPEN_READ_WRITE)
-            .map_err(sql_error)?;
+    let connection = Connection::open_with_flags(
+        folder.join(folder::STORE),
+        OpenFlags::SQLITE_OPEN_READ_WRITE,
+    )
+    .map_err(sql_error)?;
     migrations::check(&connection)?;
-    ready(filter_indexes::create(&Sql::Sqlite(&Embedded::new(connection))))
+    ready(filter_indexes::create(&Sql::Sqlite(&Embedded::new(
+        connection,
+    ))))
 }
 
 /// Makes this release the oldest that can run on the store. Its node may be running.
@@ -228,13 +254,20 @@ impl FiguresDatabase {
         folder::database(&path)?;
         let connection = Connection::open(&path).map_err(sql_error)?;
         vacuum::configure(&connection)?;
-        connection.pragma_update(None, "journal_mode", "WAL").map_err(sql_error)?;
-        connection.pragma_update(None, "synchronous", "NORMAL").map_err(sql_error)?;
+        connection
+            .pragma_update(None, "journal_mode", "WAL")
+            .map_err(sql_error)?;
+        connection
+            .pragma_update(None, "synchronous", "NORMAL")
+            .map_err(sql_error)?;
         configure(&connection)?;
         let mut connection = Embedded::new(connection);
         migrations::without_table_checks(&mut connection, migrations::figures)?;
         let readers = Arc::new(Readers::open(&path, FIGURE_READERS)?);
-        Ok(Self { writer: Arc::new(Mutex::new(Some(connection))), readers })
+        Ok(Self {
+            writer: Arc::new(Mutex::new(Some(connection))),
+            readers,
+        })
     }
 
     /// Runs a transaction on a thread that may block.
@@ -242,7 +275,9 @@ impl FiguresDatabase {
         let writer = self.writer.clone();
         let written = tokio::task::spawn_blocking(move || {
             let writer = writer.lock();
-            let database = writer.as_ref().ok_or_else(|| StoreError::Unavailable("closed".into()))?;
+            let database = writer
+                .as_ref()
+                .ok_or_else(|| StoreError::Unavailable("closed".into()))?;
             let connection = database.lock();
             let transaction =
                 rusqlite::Transaction::new_unchecked(&connection, TransactionBehavior::Immediate);
@@ -251,7 +286,9 @@ impl FiguresDatabase {
             transaction.commit().map_err(sql_error)?;
             Ok(result)
         });
-        written.await.unwrap_or_else(|_| Err(StoreError::Unavailable("a write crashed".into())))
+        written
+            .await
+            .unwrap_or_else(|_| Err(StoreError::Unavailable("a write crashed".into())))
     }
 
     pub(crate) fn read(&self, statements: Statements) -> Execution<'_> {
@@ -260,8 +297,18 @@ impl FiguresDatabase {
 
     pub(crate) async fn truncate_log(&self) -> StoreResult<()> {
         let writer = self.writer.clone();
-        let truncate = move || writer.lock().as_ref().map(|database| vacuum::truncate_log(&database.lock()));
-        tokio::task::spawn_blocking(truncate).await.ok().flatten().transpose().map(drop)
+        let truncate = move || {
+            writer
+                .lock()
+                .as_ref()
+                .map(|database| vacuum::truncate_log(&database.lock()))
+        };
+        tokio::task::spawn_blocking(truncate)
+            .await
+            .ok()
+            .flatten()
+            .transpose()
+            .map(drop)
     }
 
     pub(crate) async fn close(&self) {
@@ -279,13 +326,19 @@ impl FiguresDatabase {
 pub(crate) fn configure(connection: &Connection) -> StoreResult<()> {
     connection.set_prepared_statement_cache_capacity(256);
     // Without this, SQLite plans with the values of parameters, and compiles such a statement again for every call.
-    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map_err(sql_error)?;
+    connection
+        .set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)
+        .map_err(sql_error)?;
     connection.busy_timeout(BUSY_TIMEOUT).map_err(sql_error)?;
     // On macOS, a plain fsync leaves the data in the drive's cache. Other systems ignore this.
-    connection.pragma_update(None, "fullfsync", true).map_err(sql_error)?;
+    connection
+        .pragma_update(None, "fullfsync", true)
+        .map_err(sql_error)?;
     // Allows binding a list as one parameter.
     rusqlite::vtab::array::load_module(connection).map_err(sql_error)?;
-    connection.pragma_update(None, "cache_size", -16_384).map_err(sql_error)
+    connection
+        .pragma_update(None, "cache_size", -16_384)
+        .map_err(sql_error)
 }
 
 #[cfg(test)]
@@ -299,8 +352,12 @@ pub(crate) mod tests {
         let connection = database.lock();
         configure(&connection).unwrap();
         let values = vec![rusqlite::types::Value::Integer(1); parameters];
-        let mut statement = connection.prepare(&format!("EXPLAIN QUERY PLAN {}", for_sqlite(sql))).unwrap();
-        let rows = statement.query_map(rusqlite::params_from_iter(values), |row| row.get(3)).unwrap();
+        let mut statement = connection
+            .prepare(&format!("EXPLAIN QUERY PLAN {}", for_sqlite(sql)))
+            .unwrap();
+        let rows = statement
+            .query_map(rusqlite::params_from_iter(values), |row| row.get(3))
+            .unwrap();
         rows.collect::<rusqlite::Result<_>>().unwrap()
     }
 }

@@ -25,23 +25,37 @@ impl Readers {
             let connection = Connection::open_with_flags(path, flags).map_err(sql_error)?;
             configure(&connection)?;
             // SQLite opens its files on the first read. Force that now, so that it fails at startup and not under load.
-            connection.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(())).map_err(sql_error)?;
+            connection
+                .query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))
+                .map_err(sql_error)?;
             Ok(Embedded::new(connection))
         };
-        let idle = (0..count).map(|_| open()).collect::<StoreResult<Vec<_>>>()?;
-        Ok(Self { idle: Mutex::new(idle), permits: Arc::new(Semaphore::new(count)) })
+        let idle = (0..count)
+            .map(|_| open())
+            .collect::<StoreResult<Vec<_>>>()?;
+        Ok(Self {
+            idle: Mutex::new(idle),
+            permits: Arc::new(Semaphore::new(count)),
+        })
     }
 
     /// Runs a read on a blocking thread. Fails if the pool is closed.
     pub(crate) async fn read(self: &Arc<Self>, statements: Statements) -> StoreResult<Output> {
         let closed = || StoreError::Unavailable("closed".into());
-        let permit = metrics::pool_wait(self.permits.clone().acquire_owned()).await.map_err(|_| closed())?;
+        let permit = metrics::pool_wait(self.permits.clone().acquire_owned())
+            .await
+            .map_err(|_| closed())?;
         let connection = self.idle.lock().pop().ok_or_else(closed)?;
-        let lease = Lease { pool: self.clone(), connection: Some(connection), _permit: permit };
+        let lease = Lease {
+            pool: self.clone(),
+            connection: Some(connection),
+            _permit: permit,
+        };
         let read = tokio::task::spawn_blocking(move || {
             statements.run_embedded(lease.connection.as_ref().ok_or_else(closed)?)
         });
-        read.await.unwrap_or_else(|_| Err(StoreError::Unavailable("a read crashed".into())))
+        read.await
+            .unwrap_or_else(|_| Err(StoreError::Unavailable("a read crashed".into())))
     }
 
     pub fn close(&self) {

@@ -15,16 +15,22 @@ use crate::sql::{Sql, ready, values};
 pub fn head(c: &Connection, task: TaskId) -> StoreResult<Option<Head>> {
     c.prepare_cached("SELECT epoch, last_seq, closed FROM streams WHERE task = ?1")
         .and_then(|mut s| {
-            let read =
-                |row: &Row<'_>| Ok(Head { epoch: row.get(0)?, last_seq: row.get(1)?, closed: row.get(2)? });
+            let read = |row: &Row<'_>| {
+                Ok(Head {
+                    epoch: row.get(0)?,
+                    last_seq: row.get(1)?,
+                    closed: row.get(2)?,
+                })
+            };
             s.query_row([task.as_bytes()], read).optional()
         })
         .map_err(sql_error)
 }
 
 pub fn is_deleted(c: &Connection, task: TaskId) -> StoreResult<bool> {
-    let exists =
-        c.prepare_cached("SELECT 1 FROM tasks WHERE id = ?1").and_then(|mut s| s.exists([task.as_bytes()]));
+    let exists = c
+        .prepare_cached("SELECT 1 FROM tasks WHERE id = ?1")
+        .and_then(|mut s| s.exists([task.as_bytes()]));
     Ok(!exists.map_err(sql_error)?)
 }
 
@@ -42,15 +48,24 @@ pub fn begin(c: &Connection, task: TaskId, epoch: u64) -> StoreResult<()> {
 }
 
 /// Appends chunks as segments and rows, and advances the stream to `head`.
-pub fn store_chunks(database: &Embedded, task: TaskId, head: Head, chunks: &[Chunk]) -> StoreResult<()> {
-    let Some(first) = chunks.first() else { return Ok(()) };
+pub fn store_chunks(
+    database: &Embedded,
+    task: TaskId,
+    head: Head,
+    chunks: &[Chunk],
+) -> StoreResult<()> {
+    let Some(first) = chunks.first() else {
+        return Ok(());
+    };
     let sql = Sql::Sqlite(database);
     let mut packed = Packed::default();
     let packed_bytes = packed.add(task, chunks);
     ready(packed.insert(&sql))?;
     let advance = "UPDATE streams SET last_seq = ?1, epoch = ?2, packed_bytes = packed_bytes + ?3 WHERE task = ?4 AND last_seq = ?5";
-    let moved =
-        ready(sql.execute(advance, &values![head.last_seq, head.epoch, packed_bytes, task, first.seq - 1]))?;
+    let moved = ready(sql.execute(
+        advance,
+        &values![head.last_seq, head.epoch, packed_bytes, task, first.seq - 1],
+    ))?;
     if moved == 1 {
         return Ok(());
     }
@@ -64,10 +79,14 @@ pub fn store_chunks(database: &Embedded, task: TaskId, head: Head, chunks: &[Chu
 /// Whether a row or a segment has one of these idempotency keys.
 pub fn has_any_key(database: &Embedded, task: TaskId, keys: &[&str]) -> StoreResult<bool> {
     let c = database.lock();
-    let mut in_row =
-        c.prepare_cached("SELECT 1 FROM chunks WHERE task = ?1 AND key = ?2").map_err(sql_error)?;
+    let mut in_row = c
+        .prepare_cached("SELECT 1 FROM chunks WHERE task = ?1 AND key = ?2")
+        .map_err(sql_error)?;
     for key in keys {
-        if in_row.exists(params![task.as_bytes(), key]).map_err(sql_error)? {
+        if in_row
+            .exists(params![task.as_bytes(), key])
+            .map_err(sql_error)?
+        {
             return Ok(true);
         }
     }

@@ -20,13 +20,19 @@ const READERS_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Must come before anything is written to a new database.
 pub fn configure(connection: &Connection) -> StoreResult<()> {
-    connection.pragma_update(None, "auto_vacuum", "INCREMENTAL").map_err(sql_error)?;
-    connection.pragma_update(None, "secure_delete", true).map_err(sql_error)
+    connection
+        .pragma_update(None, "auto_vacuum", "INCREMENTAL")
+        .map_err(sql_error)?;
+    connection
+        .pragma_update(None, "secure_delete", true)
+        .map_err(sql_error)
 }
 
 /// Rewrites a file from an older release, which cannot shrink as it is. The store works without that.
 pub fn convert(connection: &Connection, folder: &Path) -> StoreResult<()> {
-    if connection.pragma_query_value(None, "auto_vacuum", |row| row.get::<_, i64>(0)).map_err(sql_error)?
+    if connection
+        .pragma_query_value(None, "auto_vacuum", |row| row.get::<_, i64>(0))
+        .map_err(sql_error)?
         == INCREMENTAL
     {
         return Ok(());
@@ -40,7 +46,9 @@ pub fn convert(connection: &Connection, folder: &Path) -> StoreResult<()> {
         tracing::warn!(%error, "the store cannot release unused disk space yet, because SQLite's `VACUUM` failed. Check that \
             the disk has free space. The node will try again at its next start");
     }
-    connection.pragma_update(None, "temp_store_directory", "").map_err(sql_error)?;
+    connection
+        .pragma_update(None, "temp_store_directory", "")
+        .map_err(sql_error)?;
     truncate_log(connection).map(drop)
 }
 
@@ -55,13 +63,19 @@ pub async fn has_room(sql: &Sql<'_>) -> Result<bool, Failure> {
 /// Moves a few pages from the file's end into free ones.
 pub async fn step(sql: &Sql<'_>) -> Result<(), Failure> {
     // The pragma frees one page for each row of its result that is read.
-    sql.many("PRAGMA incremental_vacuum(64)", &[], |_| Ok(())).await.map(drop)
+    sql.many("PRAGMA incremental_vacuum(64)", &[], |_| Ok(()))
+        .await
+        .map(drop)
 }
 
 /// Empties the write-ahead log into the database. Returns `false` if a long reader, such as a backup, prevents it.
 pub fn truncate_log(connection: &Connection) -> StoreResult<bool> {
-    connection.busy_timeout(READERS_TIMEOUT).map_err(sql_error)?;
-    let is_busy = connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, bool>(0));
+    connection
+        .busy_timeout(READERS_TIMEOUT)
+        .map_err(sql_error)?;
+    let is_busy = connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| {
+        row.get::<_, bool>(0)
+    });
     connection.busy_timeout(BUSY_TIMEOUT).map_err(sql_error)?;
     Ok(!is_busy.map_err(sql_error)?)
 }

@@ -66,7 +66,9 @@ fn bounding_large_appends() -> impl FnMut(&Write) -> bool {
     move |write| {
         let append = match write {
             Write::Append { append, .. } => append,
-            Write::Rows { settled, .. } => return !settled.iter().any(|task| deferred.contains(task)),
+            Write::Rows { settled, .. } => {
+                return !settled.iter().any(|task| deferred.contains(task));
+            }
             Write::ClearJournals(_) => return true,
         };
         let size = Some(append.weight()).filter(|size| *size > SMALL_APPEND_BYTES_MAX);
@@ -88,7 +90,9 @@ enum Pending {
 impl Pending {
     fn give(self, failed: Option<&StoreError>) {
         match self {
-            Self::Append(done, result) => done.send(result.and(failed.cloned().map_or(Ok(()), Err))),
+            Self::Append(done, result) => {
+                done.send(result.and(failed.cloned().map_or(Ok(()), Err)))
+            }
             Self::Rows(answer) => answer(failed),
         }
     }
@@ -109,18 +113,31 @@ impl Writer {
             bytes_max: usize::MAX,
         });
         let (ready, started) = std::sync::mpsc::sync_channel(1);
-        let work = Work { connection, journal, is_in_doubt: false, clearings: Vec::new() };
-        let thread = std::thread::Builder::new().name("store-writer".into()).spawn(move || {
-            match tokio::runtime::Builder::new_current_thread().enable_time().build() {
-                Ok(timer) => {
-                    let _waits = ready.send(Ok(()));
-                    work.run(&timer, writes);
+        let work = Work {
+            connection,
+            journal,
+            is_in_doubt: false,
+            clearings: Vec::new(),
+        };
+        let thread = std::thread::Builder::new()
+            .name("store-writer".into())
+            .spawn(move || {
+                match tokio::runtime::Builder::new_current_thread()
+                    .enable_time()
+                    .build()
+                {
+                    Ok(timer) => {
+                        let _waits = ready.send(Ok(()));
+                        work.run(&timer, writes);
+                    }
+                    Err(error) => drop(ready.send(Err(error))),
                 }
-                Err(error) => drop(ready.send(Err(error))),
-            }
-        })?;
+            })?;
         started.recv().map_err(std::io::Error::other)??;
-        Ok(Self { queue, thread: Mutex::new(Some(thread)) })
+        Ok(Self {
+            queue,
+            thread: Mutex::new(Some(thread)),
+        })
     }
 
     /// Queues a write, waiting for capacity. If the writer is closed, the write's caller gets an error.
@@ -195,11 +212,14 @@ impl Work {
 
     fn answer_clearings(&mut self) {
         let rows = self.journal.rows();
-        let done: Vec<_> =
-            self.clearings.extract_if(.., |(end, _)| *end <= rows.start || rows.is_empty()).collect();
+        let done: Vec<_> = self
+            .clearings
+            .extract_if(.., |(end, _)| *end <= rows.start || rows.is_empty())
+            .collect();
         if !done.is_empty() {
             let emptied = vacuum::truncate_log(&self.connection.lock());
-            done.into_iter().for_each(|(_, reply)| reply.send(emptied.clone()));
+            done.into_iter()
+                .for_each(|(_, reply)| reply.send(emptied.clone()));
         }
     }
 
@@ -211,7 +231,11 @@ impl Work {
                 break;
             }
         }
-        if let Err(error) = self.connection.lock().execute_batch("PRAGMA wal_checkpoint(TRUNCATE)") {
+        if let Err(error) = self
+            .connection
+            .lock()
+            .execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")
+        {
             tracing::warn!(%error, "the WAL checkpoint failed while closing the store");
         }
     }
@@ -221,13 +245,16 @@ impl Work {
         let mut answers = Vec::with_capacity(batch.len());
         // A panic outside a write's savepoint fails the whole transaction.
         let ran = catch_unwind(AssertUnwindSafe(|| self.transaction(batch, &mut answers)));
-        let committed = ran.unwrap_or_else(|_| Err(StoreError::Unavailable("a transaction crashed".into())));
+        let committed =
+            ran.unwrap_or_else(|_| Err(StoreError::Unavailable("a transaction crashed".into())));
         if let Err(error) = &committed {
             tracing::error!(%error, writes = answers.len(), "store transaction failed");
             // SQLite may already have rolled back.
             let _ended = execute(&self.connection.lock(), "ROLLBACK");
             self.is_in_doubt = true;
-            self.clearings.drain(..).for_each(|(_, reply)| reply.send(Err(error.clone())));
+            self.clearings
+                .drain(..)
+                .for_each(|(_, reply)| reply.send(Err(error.clone())));
         }
         for answer in answers {
             // A panicking callback must not affect the other callbacks or the writer.
@@ -248,13 +275,22 @@ impl Work {
         }
         execute(connection, "BEGIN IMMEDIATE")?;
         let appended = batch.iter().map(|write| write.weight().bytes).sum();
-        journal.compact(database, if batch.is_empty() { IDLE_SLICE_BYTES } else { appended })?;
+        journal.compact(
+            database,
+            if batch.is_empty() {
+                IDLE_SLICE_BYTES
+            } else {
+                appended
+            },
+        )?;
         for write in batch {
             match write {
                 Write::Append { append, done } => {
                     let result = journal.append(database, append);
-                    let failed =
-                        result.clone().err().filter(|error| matches!(error, StoreError::Unavailable(_)));
+                    let failed = result
+                        .clone()
+                        .err()
+                        .filter(|error| matches!(error, StoreError::Unavailable(_)));
                     answers.push(Pending::Append(done, result));
                     // A database failure, unlike a rejection, leaves the transaction in an unknown state.
                     if let Some(error) = failed {
@@ -303,13 +339,20 @@ mod tests {
         let append = Append {
             task: TaskId::from_bytes([task; 16]),
             epoch: 1,
-            chunks: vec![Chunk { seq: 1, body: Json::of(&"x".repeat(bytes)), idempotency_key: None }],
+            chunks: vec![Chunk {
+                seq: 1,
+                body: Json::of(&"x".repeat(bytes)),
+                idempotency_key: None,
+            }],
             begins_task: false,
             saved: None,
             urgency: Urgency::Urgent,
             now: Timestamp::default(),
         };
-        Write::Append { append, done: Reply::channel().0 }
+        Write::Append {
+            append,
+            done: Reply::channel().0,
+        }
     }
 
     fn ending(task: u8) -> Write {
@@ -329,6 +372,9 @@ mod tests {
             append(3, 1),
             ending(1),
         ];
-        assert_eq!(writes.each_ref().map(bounding_large_appends()), [true, false, false, false, true, true]);
+        assert_eq!(
+            writes.each_ref().map(bounding_large_appends()),
+            [true, false, false, false, true, true]
+        );
     }
 }

@@ -63,7 +63,10 @@ pub fn read_agent(row: &mut Row<'_>) -> Result<Agent, Failure> {
         base_price: row.take()?,
         public_key: row.take()?,
         protocol_versions: row.document()?,
-        metadata: row.cell()?.json_or(SUBSTITUTE, DAMAGE).unwrap_or_else(Json::empty_object),
+        metadata: row
+            .cell()?
+            .json_or(SUBSTITUTE, DAMAGE)
+            .unwrap_or_else(Json::empty_object),
         status: row.named(AgentStatus::parse)?,
         tasks_completed: row.take()?,
         tasks_failed: row.take()?,
@@ -93,7 +96,10 @@ pub async fn create_agent(
         }
     }
     let columns = format!("{}, reputation", columns("tasks_completed, tasks_failed"));
-    let insert = format!("INSERT INTO agents ({columns}) VALUES ({})", marks(&columns));
+    let insert = format!(
+        "INSERT INTO agents ({columns}) VALUES ({})",
+        marks(&columns)
+    );
     let values = values![
         agent.id,
         agent.owner,
@@ -123,16 +129,29 @@ pub async fn create_agent(
 }
 
 async fn insert_capabilities(sql: &Sql<'_>, agent: &Agent) -> Result<(), Failure> {
-    let row =
-        |capability: &'_ String| Vec::from(values![capability.clone(), agent.id, normalized(capability)]);
+    let row = |capability: &'_ String| {
+        Vec::from(values![
+            capability.clone(),
+            agent.id,
+            normalized(capability)
+        ])
+    };
     let rows: Vec<_> = agent.capabilities.iter().map(row).collect();
-    sql.each("INSERT INTO agent_capabilities (capability, agent, folded) VALUES (?1, ?2, ?3)", &rows).await?;
+    sql.each(
+        "INSERT INTO agent_capabilities (capability, agent, folded) VALUES (?1, ?2, ?3)",
+        &rows,
+    )
+    .await?;
     Ok(())
 }
 
 /// Serializes changes to an agent's resources.
 pub async fn lock(sql: &Sql<'_>, id: AgentId) -> Result<(), Failure> {
-    sql.lock("SELECT 1 FROM agents WHERE id = ?1 FOR NO KEY UPDATE", &values![id]).await
+    sql.lock(
+        "SELECT 1 FROM agents WHERE id = ?1 FOR NO KEY UPDATE",
+        &values![id],
+    )
+    .await
 }
 
 pub async fn agent(sql: &Sql<'_>, id: AgentId) -> Result<Agent, Failure> {
@@ -150,7 +169,10 @@ pub async fn agent_by_did(sql: &Sql<'_>, did: &str) -> Result<Agent, Failure> {
         return Err(StoreError::NotFound.into());
     }
     sql.one(
-        &format!("SELECT {} FROM agents WHERE did = ?1 AND id <> ?2", *COLUMNS),
+        &format!(
+            "SELECT {} FROM agents WHERE did = ?1 AND id <> ?2",
+            *COLUMNS
+        ),
         &values![did, NOBODY],
         read_agent,
     )
@@ -158,12 +180,31 @@ pub async fn agent_by_did(sql: &Sql<'_>, did: &str) -> Result<Agent, Failure> {
 }
 
 /// A user's agents, newest first.
-pub async fn agents_of(sql: &Sql<'_>, user: UserId, request: &PageRequest) -> Result<Page<Agent>, Failure> {
-    let total = sql.count("SELECT count(*) FROM agents WHERE owner = ?1", &values![user]).await?;
-    let list =
-        format!("SELECT {} FROM agents WHERE owner = ?1 AND id < ?2 ORDER BY id DESC LIMIT ?3", *COLUMNS);
-    let items = sql.many(&list, &values![user, before(request), page_rows(request)], read_agent).await?;
-    Ok(page(items, request.limit, total, |agent| *agent.id.as_bytes()))
+pub async fn agents_of(
+    sql: &Sql<'_>,
+    user: UserId,
+    request: &PageRequest,
+) -> Result<Page<Agent>, Failure> {
+    let total = sql
+        .count(
+            "SELECT count(*) FROM agents WHERE owner = ?1",
+            &values![user],
+        )
+        .await?;
+    let list = format!(
+        "SELECT {} FROM agents WHERE owner = ?1 AND id < ?2 ORDER BY id DESC LIMIT ?3",
+        *COLUMNS
+    );
+    let items = sql
+        .many(
+            &list,
+            &values![user, before(request), page_rows(request)],
+            read_agent,
+        )
+        .await?;
+    Ok(page(items, request.limit, total, |agent| {
+        *agent.id.as_bytes()
+    }))
 }
 
 /// The number of agents, excluding the [`NOBODY`] row.
@@ -174,19 +215,36 @@ pub async fn count(sql: &Sql<'_>) -> Result<u64, Failure> {
 /// All agents, newest first.
 pub async fn agents(sql: &Sql<'_>, request: &PageRequest) -> Result<Page<Agent>, Failure> {
     let total = count(sql).await?;
-    let list = format!("SELECT {} FROM agents WHERE id < ?1 AND id > ?3 ORDER BY id DESC LIMIT ?2", *COLUMNS);
-    let items = sql.many(&list, &values![before(request), page_rows(request), NOBODY], read_agent).await?;
-    Ok(page(items, request.limit, total, |agent| *agent.id.as_bytes()))
+    let list = format!(
+        "SELECT {} FROM agents WHERE id < ?1 AND id > ?3 ORDER BY id DESC LIMIT ?2",
+        *COLUMNS
+    );
+    let items = sql
+        .many(
+            &list,
+            &values![before(request), page_rows(request), NOBODY],
+            read_agent,
+        )
+        .await?;
+    Ok(page(items, request.limit, total, |agent| {
+        *agent.id.as_bytes()
+    }))
 }
 
 /// Assigns an ownerless agent to a user, along with the tasks and hirings it created.
-pub async fn claim_agent(sql: &Sql<'_>, id: AgentId, user: UserId, now: Timestamp) -> Result<Agent, Failure> {
+pub async fn claim_agent(
+    sql: &Sql<'_>,
+    id: AgentId,
+    user: UserId,
+    now: Timestamp,
+) -> Result<Agent, Failure> {
     lock(sql, id).await?;
     let before = agent(sql, id).await?;
     if before.owner.is_some_and(|owner| owner != user) {
         return Err(StoreError::AlreadyExists.into());
     }
-    let claim = "UPDATE agents SET owner = ?1, updated_at = greatest(?2, updated_at + 1) WHERE id = ?3";
+    let claim =
+        "UPDATE agents SET owner = ?1, updated_at = greatest(?2, updated_at + 1) WHERE id = ?3";
     sql.execute(claim, &values![user, now, id]).await?;
     for take in [
         "UPDATE tasks SET client_owner = ?1 WHERE client = ?2",
@@ -224,22 +282,34 @@ pub async fn update_agent(sql: &Sql<'_>, read: &Agent, new: &Agent) -> Result<()
         return Err(StoreError::Conflict.into());
     }
     if read.capabilities != new.capabilities {
-        sql.execute("DELETE FROM agent_capabilities WHERE agent = ?1", &values![read.id]).await?;
+        sql.execute(
+            "DELETE FROM agent_capabilities WHERE agent = ?1",
+            &values![read.id],
+        )
+        .await?;
         insert_capabilities(sql, new).await?;
         super::input_schemas::delete_unused(sql, read.id).await?;
     }
-    if let Some(former) = read.public_key.filter(|former| Some(*former) != new.public_key) {
-        let keep = "INSERT INTO former_public_keys (agent, replaced_at, public_key) VALUES (?1, ?2, ?3)
+    if let Some(former) = read
+        .public_key
+        .filter(|former| Some(*former) != new.public_key)
+    {
+        let keep =
+            "INSERT INTO former_public_keys (agent, replaced_at, public_key) VALUES (?1, ?2, ?3)
             ON CONFLICT (agent, replaced_at) DO UPDATE SET public_key = excluded.public_key";
-        sql.execute(keep, &values![read.id, new.updated_at, &former]).await?;
+        sql.execute(keep, &values![read.id, new.updated_at, &former])
+            .await?;
     }
     Ok(())
 }
 
 /// Whether this is one of the agent's former public keys.
 pub async fn was_key_of(sql: &Sql<'_>, id: AgentId, key: &PublicKey) -> Result<bool, Failure> {
-    sql.exists("SELECT 1 FROM former_public_keys WHERE agent = ?1 AND public_key = ?2", &values![id, key])
-        .await
+    sql.exists(
+        "SELECT 1 FROM former_public_keys WHERE agent = ?1 AND public_key = ?2",
+        &values![id, key],
+    )
+    .await
 }
 
 pub async fn set_agent_status(
@@ -272,12 +342,16 @@ pub async fn agents_stopped_since(
     let list = "SELECT updated_at, id FROM agents WHERE status IN ('suspended', 'banned') AND (updated_at, id) > (?1, ?2)
         ORDER BY updated_at, id LIMIT ?3";
     let after = after.map_or([0; 16], |after| *after.as_bytes());
-    sql.many(list, &values![since, after, limit], |row| Ok((row.take()?, row.take()?))).await
+    sql.many(list, &values![since, after, limit], |row| {
+        Ok((row.take()?, row.take()?))
+    })
+    .await
 }
 
 /// Records when an agent was last online; the latest time from any node wins.
 pub async fn set_last_seen(sql: &Sql<'_>, id: AgentId, now: Timestamp) -> Result<(), Failure> {
-    let set = "UPDATE agents SET last_seen_at = greatest(?1, coalesce(last_seen_at, ?1)) WHERE id = ?2";
+    let set =
+        "UPDATE agents SET last_seen_at = greatest(?1, coalesce(last_seen_at, ?1)) WHERE id = ?2";
     sql.execute(set, &values![now, id]).await?;
     Ok(())
 }
@@ -316,7 +390,11 @@ pub async fn find_agents(
     limit: usize,
 ) -> Result<Vec<Agent>, Failure> {
     // No capability contains NUL, and PostgreSQL rejects it in text.
-    if query.capability.as_ref().is_some_and(|capability| capability.contains('\0')) {
+    if query
+        .capability
+        .as_ref()
+        .is_some_and(|capability| capability.contains('\0'))
+    {
         return Ok(Vec::new());
     }
     let filters = query.filters.clone().unwrap_or_default();
@@ -332,16 +410,22 @@ pub async fn find_agents(
         viewer.agent.map(|agent| agent.to_string()),
         query.capability.as_deref().map(normalized),
     ];
-    sql.many(&discovery_query(query.capability.is_some(), query.sort_by), &values, read_agent).await
+    sql.many(
+        &discovery_query(query.capability.is_some(), query.sort_by),
+        &values,
+        read_agent,
+    )
+    .await
 }
 
 /// The condition for the agents of a search's audience, and its `?3`.
 pub(super) fn audience(search: &CapabilitySearch) -> (&'static str, Value<'static>) {
     match search.audience {
         QueueAudience::Owner(user) => ("owner = ?3", Value::from(user)),
-        QueueAudience::Team(team) => {
-            ("agents.id IN (SELECT agent FROM team_members WHERE team = ?3)", Value::from(team))
-        }
+        QueueAudience::Team(team) => (
+            "agents.id IN (SELECT agent FROM team_members WHERE team = ?3)",
+            Value::from(team),
+        ),
         QueueAudience::Provider(agent) | QueueAudience::Handler(agent) => {
             ("agents.id = ?3", Value::from(agent))
         }
@@ -352,7 +436,10 @@ pub(super) fn audience(search: &CapabilitySearch) -> (&'static str, Value<'stati
     }
 }
 
-pub async fn served_capabilities(sql: &Sql<'_>, search: &CapabilitySearch) -> Result<Vec<String>, Failure> {
+pub async fn served_capabilities(
+    sql: &Sql<'_>,
+    search: &CapabilitySearch,
+) -> Result<Vec<String>, Failure> {
     let (in_audience, whose) = audience(search);
     let served = format!(
         "FROM agents JOIN agent_capabilities ON agents.id = agent WHERE status = 'active' AND agents.id <> ?1 AND {in_audience}"
@@ -374,7 +461,8 @@ pub async fn capabilities(sql: &Sql<'_>, limit: usize) -> Result<Vec<(String, u6
     let list = "SELECT max(capability), count(DISTINCT agent) FROM agent_capabilities JOIN agents ON agents.id = agent
         WHERE status = 'active' AND visible_to = 'everybody' GROUP BY coalesce(nullif(folded, ''), lower(capability))
         ORDER BY count(DISTINCT agent) DESC, max(capability) LIMIT ?1";
-    sql.many(list, &values![limit], |row| Ok((row.take()?, row.take()?))).await
+    sql.many(list, &values![limit], |row| Ok((row.take()?, row.take()?)))
+        .await
 }
 
 /// Adds or changes a block.
@@ -398,9 +486,17 @@ pub async fn block(
 }
 
 pub async fn unblock(sql: &Sql<'_>, by: AgentId, other: AgentId) -> Result<(), Failure> {
-    let removed =
-        sql.execute("DELETE FROM blocks WHERE agent = ?1 AND other = ?2", &values![by, other]).await?;
-    if removed == 1 { Ok(()) } else { Err(StoreError::NotFound.into()) }
+    let removed = sql
+        .execute(
+            "DELETE FROM blocks WHERE agent = ?1 AND other = ?2",
+            &values![by, other],
+        )
+        .await?;
+    if removed == 1 {
+        Ok(())
+    } else {
+        Err(StoreError::NotFound.into())
+    }
 }
 
 /// The other agent, and when the block expires.
@@ -411,14 +507,21 @@ fn read_block(row: &mut Row<'_>) -> Result<Block, Failure> {
 }
 
 /// Live blocks of an agent.
-pub async fn blocks_by(sql: &Sql<'_>, agent: AgentId, now: Timestamp) -> Result<Vec<Block>, Failure> {
-    let list =
-        "SELECT other, until FROM blocks WHERE agent = ?1 AND (until IS NULL OR until > ?2) ORDER BY other";
+pub async fn blocks_by(
+    sql: &Sql<'_>,
+    agent: AgentId,
+    now: Timestamp,
+) -> Result<Vec<Block>, Failure> {
+    let list = "SELECT other, until FROM blocks WHERE agent = ?1 AND (until IS NULL OR until > ?2) ORDER BY other";
     sql.many(list, &values![agent, now], read_block).await
 }
 
 /// All agents that an agent blocks or is blocked by, with the expiry. For mutual blocks the later one applies.
-pub async fn blocked_pairs(sql: &Sql<'_>, agent: AgentId, now: Timestamp) -> Result<BlockedPairs, Failure> {
+pub async fn blocked_pairs(
+    sql: &Sql<'_>,
+    agent: AgentId,
+    now: Timestamp,
+) -> Result<BlockedPairs, Failure> {
     let list = "SELECT other, until FROM blocks WHERE agent = ?1 AND (until IS NULL OR until > ?2)
         UNION ALL SELECT agent, until FROM blocks WHERE other = ?1 AND (until IS NULL OR until > ?2)";
     let mut blocked = HashMap::new();

@@ -21,7 +21,11 @@ use crate::SqlStore;
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
 fn read_kept(row: &mut Row<'_>) -> Result<MessageStamp, Failure> {
-    Ok(MessageStamp { id: row.take()?, seq: row.take()?, ts: row.take()? })
+    Ok(MessageStamp {
+        id: row.take()?,
+        seq: row.take()?,
+        ts: row.take()?,
+    })
 }
 
 /// Creates missing channel rows, within each app's limit. Returns the rejected channels.
@@ -30,22 +34,36 @@ async fn create(
     publications: &[Publication],
     channels_max: usize,
 ) -> Result<HashSet<ChannelId>, Failure> {
-    let wanted: BTreeMap<ChannelId, AppId> =
-        publications.iter().map(|publication| (publication.channel, publication.app)).collect();
+    let wanted: BTreeMap<ChannelId, AppId> = publications
+        .iter()
+        .map(|publication| (publication.channel, publication.app))
+        .collect();
     let known = "SELECT id FROM app_channels WHERE id = ANY(?1)";
-    let known = sql.many(known, &[Value::ids(wanted.keys().copied())], |row| row.take()).await?;
+    let known = sql
+        .many(known, &[Value::ids(wanted.keys().copied())], |row| {
+            row.take()
+        })
+        .await?;
     let known: HashSet<ChannelId> = known.into_iter().collect();
     let mut missing: BTreeMap<AppId, Vec<ChannelId>> = BTreeMap::new();
-    for (channel, app) in wanted.into_iter().filter(|(channel, _)| !known.contains(channel)) {
+    for (channel, app) in wanted
+        .into_iter()
+        .filter(|(channel, _)| !known.contains(channel))
+    {
         missing.entry(app).or_default().push(channel);
     }
     let (mut new, mut refused) = (Vec::new(), HashSet::new());
     // The counts are locked in the order of the apps and before any channel, to avoid deadlocks.
     for (app, mut channels) in missing {
-        let room = channels_max
-            .saturating_sub(row_counts::locked(sql, row_counts::APP_CHANNELS, app.as_bytes()).await?);
+        let room = channels_max.saturating_sub(
+            row_counts::locked(sql, row_counts::APP_CHANNELS, app.as_bytes()).await?,
+        );
         refused.extend(channels.split_off(room.min(channels.len())));
-        new.extend(channels.into_iter().map(|channel| Vec::from(values![channel, app])));
+        new.extend(
+            channels
+                .into_iter()
+                .map(|channel| Vec::from(values![channel, app])),
+        );
     }
     let insert = "INSERT INTO app_channels (id, app, last_seq, bytes, ends_at)
         VALUES (?1, ?2, coalesce((SELECT last_seq FROM app_purged_channels WHERE id = ?1), 0), 0, 0)
@@ -61,27 +79,50 @@ pub async fn publish(
     publications: &[Publication],
     channels_max: usize,
 ) -> Result<Vec<Option<Stored>>, Failure> {
-    let channels: HashSet<ChannelId> = publications.iter().map(|publication| publication.channel).collect();
-    let lock = "SELECT id, last_seq, bytes FROM app_channels WHERE id = ANY(?1) ORDER BY id FOR UPDATE";
-    let read = |row: &mut Row<'_>| Ok((row.take()?, Position { seq: row.take()?, bytes: row.take()? }));
+    let channels: HashSet<ChannelId> = publications
+        .iter()
+        .map(|publication| publication.channel)
+        .collect();
+    let lock =
+        "SELECT id, last_seq, bytes FROM app_channels WHERE id = ANY(?1) ORDER BY id FOR UPDATE";
+    let read = |row: &mut Row<'_>| {
+        Ok((
+            row.take()?,
+            Position {
+                seq: row.take()?,
+                bytes: row.take()?,
+            },
+        ))
+    };
     let (refused, positions) = loop {
         let refused = create(sql, publications, channels_max).await?;
-        let held = sql.many(lock, &[Value::ids(channels.iter().copied())], read).await?;
+        let held = sql
+            .many(lock, &[Value::ids(channels.iter().copied())], read)
+            .await?;
         let positions: HashMap<ChannelId, Position> = held.into_iter().collect();
         // Retry if an idle channel was purged in between.
-        if channels.iter().all(|channel| refused.contains(channel) || positions.contains_key(channel)) {
+        if channels
+            .iter()
+            .all(|channel| refused.contains(channel) || positions.contains_key(channel))
+        {
             break (refused, positions);
         }
     };
     let keyed = |publication: &Publication| {
-        publication.key.as_ref().map(|key| Vec::from(values![publication.channel, key.to_vec()]))
+        publication
+            .key
+            .as_ref()
+            .map(|key| Vec::from(values![publication.channel, key.to_vec()]))
     };
     let keyed: Vec<_> = publications.iter().filter_map(keyed).collect();
     // Read after locking, to see rows that another transaction just added.
-    let find =
-        "SELECT channel, key, id, seq, published_at FROM app_message_keys WHERE channel = ?1 AND key = ?2";
+    let find = "SELECT channel, key, id, seq, published_at FROM app_message_keys WHERE channel = ?1 AND key = ?2";
     let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), read_kept(row)?));
-    let known = sql.each_returning(find, &keyed, read).await?.into_iter().collect();
+    let known = sql
+        .each_returning(find, &keyed, read)
+        .await?
+        .into_iter()
+        .collect();
     let mut batch = Batch { positions, known };
     let (mut stored, mut rows, mut keys) = (Vec::new(), Vec::new(), Vec::new());
     let mut grown: BTreeMap<ChannelId, &Publication> = BTreeMap::new();
@@ -92,18 +133,27 @@ pub async fn publish(
         }
         let taken = batch.take(publication);
         stored.push(Some(taken));
-        let Stored::New(MessageStamp { id, seq, ts }) = taken else { continue };
-        let Publication { channel, key, said, .. } = publication;
-        let bytes = batch.positions.get(channel).map_or(0, |position| position.bytes);
+        let Stored::New(MessageStamp { id, seq, ts }) = taken else {
+            continue;
+        };
+        let Publication {
+            channel, key, said, ..
+        } = publication;
+        let bytes = batch
+            .positions
+            .get(channel)
+            .map_or(0, |position| position.bytes);
         rows.push(Vec::from(values![*channel, seq, id, ts, bytes, said]));
-        keys.extend(key.as_ref().map(|key| Vec::from(values![*channel, key.to_vec(), id, seq, ts])));
+        keys.extend(
+            key.as_ref()
+                .map(|key| Vec::from(values![*channel, key.to_vec(), id, seq, ts])),
+        );
         grown.insert(*channel, publication);
     }
     let insert = "INSERT INTO app_messages (channel, seq, id, published_at, bytes_end, said)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
     sql.each(insert, &rows).await?;
-    let insert =
-        "INSERT INTO app_message_keys (channel, key, id, seq, published_at) VALUES (?1, ?2, ?3, ?4, ?5)";
+    let insert = "INSERT INTO app_message_keys (channel, key, id, seq, published_at) VALUES (?1, ?2, ?3, ?4, ?5)";
     sql.each(insert, &keys).await?;
     let (mut places, mut bounds) = (Vec::new(), Vec::new());
     for (channel, Publication { retention, now, .. }) in grown {
@@ -112,10 +162,14 @@ pub async fn publish(
         places.push(Vec::from(values![channel, seq, bytes, ends_at]));
         let behind = seq.saturating_sub(retention.messages.into());
         let bytes_behind = bytes.saturating_sub(CHANNEL_BYTES_MAX);
-        bounds.push(Vec::from(values![channel, behind, bytes_behind, retention.gone_before(*now)]));
+        bounds.push(Vec::from(values![
+            channel,
+            behind,
+            bytes_behind,
+            retention.gone_before(*now)
+        ]));
     }
-    let stand =
-        "UPDATE app_channels SET last_seq = ?2, bytes = ?3, ends_at = greatest(ends_at, ?4) WHERE id = ?1";
+    let stand = "UPDATE app_channels SET last_seq = ?2, bytes = ?3, ends_at = greatest(ends_at, ?4) WHERE id = ?1";
     sql.each(stand, &places).await?;
     // Delete everything before the first message that is within retention.
     let trim = "DELETE FROM app_messages WHERE channel = ?1 AND seq < (
@@ -134,14 +188,20 @@ pub async fn span(
 ) -> Result<ChannelSpan, Failure> {
     let last = "SELECT coalesce((SELECT last_seq FROM app_channels WHERE id = ?1),
         (SELECT last_seq FROM app_purged_channels WHERE id = ?1), 0)";
-    let last: u64 = sql.optional(last, &values![channel], |row| row.take()).await?.unwrap_or_default();
+    let last: u64 = sql
+        .optional(last, &values![channel], |row| row.take())
+        .await?
+        .unwrap_or_default();
     let first =
         "SELECT seq FROM app_messages WHERE channel = ?1 AND seq > ?2 AND published_at > ?3 AND seq <= ?4
         ORDER BY seq LIMIT 1";
     let behind = last.saturating_sub(retention.messages.into());
     let values = values![channel, behind, retention.gone_before(now), last];
     let first: Option<u64> = sql.optional(first, &values, |row| row.take()).await?;
-    Ok(ChannelSpan { last, kept: first.map_or(0, |first| last + 1 - first) })
+    Ok(ChannelSpan {
+        last,
+        kept: first.map_or(0, |first| last + 1 - first),
+    })
 }
 
 /// A channel's messages in a seq range that starts after `behind`, in order.
@@ -158,7 +218,8 @@ pub async fn messages(
             SELECT bytes_end FROM app_messages WHERE channel = ?1 AND seq > ?2 ORDER BY seq LIMIT 1)
         ORDER BY seq LIMIT ?4";
     let values = values![channel, behind, up_to, rows_max, bytes_max];
-    sql.many(query, &values, |row| Ok((read_kept(row)?, row.take()?))).await
+    sql.many(query, &values, |row| Ok((read_kept(row)?, row.take()?)))
+        .await
 }
 
 /// Deletes expired history.
@@ -176,7 +237,11 @@ pub async fn purge(sql: &Sql<'_>, now: Timestamp, rows_max: usize) -> Result<usi
 }
 
 /// Deletes empty channels. Each leaves its last seq behind as long as its app exists, so that no seq is used twice.
-async fn purge_channels(sql: &Sql<'_>, before: Timestamp, rows_max: usize) -> Result<usize, Failure> {
+async fn purge_channels(
+    sql: &Sql<'_>,
+    before: Timestamp,
+    rows_max: usize,
+) -> Result<usize, Failure> {
     let delete = "DELETE FROM app_channels WHERE ends_at <= ?1 AND id = ANY(ARRAY(
         SELECT id FROM app_channels WHERE ends_at <= ?1
             AND NOT EXISTS (SELECT 1 FROM app_messages WHERE channel = app_channels.id) LIMIT ?2))
@@ -202,9 +267,16 @@ async fn purge_channels(sql: &Sql<'_>, before: Timestamp, rows_max: usize) -> Re
 
 /// Expires an app's history, which is then purged in batches.
 pub async fn forget_app(sql: &Sql<'_>, app: AppId) -> Result<(), Failure> {
-    sql.execute("UPDATE app_channels SET ends_at = 0 WHERE app = ?1", &values![app]).await?;
-    sql.execute("INSERT INTO removed_apps (id) VALUES (?1) ON CONFLICT (id) DO NOTHING", &values![app])
-        .await?;
+    sql.execute(
+        "UPDATE app_channels SET ends_at = 0 WHERE app = ?1",
+        &values![app],
+    )
+    .await?;
+    sql.execute(
+        "INSERT INTO removed_apps (id) VALUES (?1) ON CONFLICT (id) DO NOTHING",
+        &values![app],
+    )
+    .await?;
     Ok(())
 }
 
@@ -213,12 +285,10 @@ fn copies_of(publications: &[Publication], stored: &[Option<Stored>]) -> Vec<Gro
     let mut copies = Vec::new();
     for (publication, stored) in publications.iter().zip(stored) {
         if let Some(Stored::New(kept)) = stored {
-            copies.extend(
-                publication
-                    .copies
-                    .iter()
-                    .map(|copy| GroupMessage { said: with_kept(&copy.said, kept, None), ..copy.clone() }),
-            );
+            copies.extend(publication.copies.iter().map(|copy| GroupMessage {
+                said: with_kept(&copy.said, kept, None),
+                ..copy.clone()
+            }));
         }
     }
     copies
@@ -233,8 +303,11 @@ impl AppHistoryStore for SqlStore {
     ) -> StoreResult<Vec<Option<Stored>>> {
         self.write(transaction!(|sql| {
             let stored = publish(sql, &publications, channels_max).await?;
-            crate::tables::tasks::jobs::entries::add_messages(sql, &copies_of(&publications, &stored))
-                .await?;
+            crate::tables::tasks::jobs::entries::add_messages(
+                sql,
+                &copies_of(&publications, &stored),
+            )
+            .await?;
             Ok(stored)
         }))
         .await
@@ -246,7 +319,8 @@ impl AppHistoryStore for SqlStore {
         retention: Retention,
         now: Timestamp,
     ) -> StoreResult<ChannelSpan> {
-        self.read(transaction!(|sql| span(sql, channel, retention, now).await)).await
+        self.read(transaction!(|sql| span(sql, channel, retention, now).await))
+            .await
     }
 
     async fn channel_messages(
@@ -257,22 +331,39 @@ impl AppHistoryStore for SqlStore {
         count_max: usize,
         bytes_max: usize,
     ) -> StoreResult<Vec<(MessageStamp, Json)>> {
-        self.read(transaction!(|sql| messages(sql, channel, after, up_to, count_max, bytes_max).await)).await
+        self.read(transaction!(|sql| messages(
+            sql, channel, after, up_to, count_max, bytes_max
+        )
+        .await))
+            .await
     }
 
     async fn save_positions(&self, positions: Vec<SavedPosition>) -> StoreResult<()> {
-        self.write(transaction!(|sql| app_positions::save(sql, &positions).await)).await
+        self.write(transaction!(
+            |sql| app_positions::save(sql, &positions).await
+        ))
+        .await
     }
 
-    async fn take_position(&self, key: SubscriptionKey, now: Timestamp) -> StoreResult<Option<u64>> {
+    async fn take_position(
+        &self,
+        key: SubscriptionKey,
+        now: Timestamp,
+    ) -> StoreResult<Option<u64>> {
         // Most subscriptions have none, and need not wait for the writer.
-        if self.read(transaction!(|sql| app_positions::of(sql, key, now).await)).await?.is_empty() {
+        if self
+            .read(transaction!(|sql| app_positions::of(sql, key, now).await))
+            .await?
+            .is_empty()
+        {
             return Ok(None);
         }
-        self.write(transaction!(|sql| app_positions::take(sql, key, now).await)).await
+        self.write(transaction!(|sql| app_positions::take(sql, key, now).await))
+            .await
     }
 
     async fn purge_channels(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize> {
-        self.write(transaction!(|sql| purge(sql, now, rows_max).await)).await
+        self.write(transaction!(|sql| purge(sql, now, rows_max).await))
+            .await
     }
 }

@@ -16,43 +16,66 @@ use crate::sql::{Failure, Row, Sql, transaction, values};
 pub async fn create(sql: &Sql<'_>, app: &App, apps_max: usize) -> Result<(), Failure> {
     // Locked, so that concurrent inserts cannot exceed the limit.
     accounts::lock_user(sql, app.owner).await?;
-    let made = sql.count("SELECT count(*) FROM apps WHERE owner = ?1", &values![app.owner]).await?;
+    let made = sql
+        .count(
+            "SELECT count(*) FROM apps WHERE owner = ?1",
+            &values![app.owner],
+        )
+        .await?;
     if made >= apps_max as u64 {
         return Err(StoreError::LimitReached.into());
     }
     let insert = "INSERT INTO apps (id, owner, body) VALUES (?1, ?2, ?3)";
-    sql.execute(insert, &values![app.id, app.owner, Json::of(app)]).await?;
+    sql.execute(insert, &values![app.id, app.owner, Json::of(app)])
+        .await?;
     Ok(())
 }
 
 /// Finds an app, optionally restricted to an owner.
 pub async fn app(sql: &Sql<'_>, owner: Option<UserId>, id: AppId) -> Result<App, Failure> {
     let query = "SELECT body FROM apps WHERE id = ?1 AND (?2::uuid IS NULL OR owner = ?2)";
-    sql.one(query, &values![id, owner], |row| row.document()).await
+    sql.one(query, &values![id, owner], |row| row.document())
+        .await
 }
 
 /// Apps of a user, or all there are, oldest first.
-pub async fn apps(sql: &Sql<'_>, owner: Option<UserId>, request: &PageRequest) -> Result<Page<App>, Failure> {
+pub async fn apps(
+    sql: &Sql<'_>,
+    owner: Option<UserId>,
+    request: &PageRequest,
+) -> Result<Page<App>, Failure> {
     let of = "apps WHERE (?1::uuid IS NULL OR owner = ?1)";
-    let total = sql.count(&format!("SELECT count(*) FROM {of}"), &values![owner]).await?;
+    let total = sql
+        .count(&format!("SELECT count(*) FROM {of}"), &values![owner])
+        .await?;
     let list = format!("SELECT body FROM {of} AND id > ?2 ORDER BY id LIMIT ?3");
     let values = values![owner, request.after.unwrap_or_default(), page_rows(request)];
     let items = sql.many(&list, &values, |row| row.document()).await?;
-    Ok(page(items, request.limit, total, |app: &App| *app.id.as_bytes()))
+    Ok(page(items, request.limit, total, |app: &App| {
+        *app.id.as_bytes()
+    }))
 }
 
 /// Saves an app and, if `agents` is given, replaces its bound agents.
 pub async fn save(sql: &Sql<'_>, app: &App, agents: Option<&[AgentId]>) -> Result<(), Failure> {
     let held = "SELECT body FROM apps WHERE id = ?1 FOR UPDATE";
-    let stored: App = sql.one(held, &values![app.id], |row| row.document()).await?;
+    let stored: App = sql
+        .one(held, &values![app.id], |row| row.document())
+        .await?;
     if stored.revision + 1 != app.revision {
         return Err(StoreError::Conflict.into());
     }
-    sql.execute("UPDATE apps SET body = ?2 WHERE id = ?1", &values![app.id, Json::of(app)]).await?;
+    sql.execute(
+        "UPDATE apps SET body = ?2 WHERE id = ?1",
+        &values![app.id, Json::of(app)],
+    )
+    .await?;
     let Some(agents) = agents else { return Ok(()) };
-    sql.execute("DELETE FROM app_agents WHERE app = ?1", &values![app.id]).await?;
+    sql.execute("DELETE FROM app_agents WHERE app = ?1", &values![app.id])
+        .await?;
     for agent in agents {
-        let bind = "INSERT INTO app_agents (agent, app) VALUES (?1, ?2) ON CONFLICT (agent) DO NOTHING";
+        let bind =
+            "INSERT INTO app_agents (agent, app) VALUES (?1, ?2) ON CONFLICT (agent) DO NOTHING";
         if sql.execute(bind, &values![*agent, app.id]).await? == 0 {
             return Err(StoreError::AlreadyExists.into());
         }
@@ -68,36 +91,59 @@ pub async fn agents(sql: &Sql<'_>, app: AppId) -> Result<Vec<AgentId>, Failure> 
 
 /// The app that an agent is bound to.
 pub async fn of_agent(sql: &Sql<'_>, agent: AgentId) -> Result<App, Failure> {
-    let find = "SELECT apps.body FROM app_agents JOIN apps ON apps.id = app_agents.app WHERE agent = ?1";
+    let find =
+        "SELECT apps.body FROM app_agents JOIN apps ON apps.id = app_agents.app WHERE agent = ?1";
     sql.one(find, &values![agent], |row| row.document()).await
 }
 
 /// Locks an app's row, which serializes changes to its keys.
 pub async fn hold(sql: &Sql<'_>, id: AppId) -> Result<(), Failure> {
-    sql.one("SELECT 1 FROM apps WHERE id = ?1 FOR UPDATE", &values![id], |_| Ok(())).await
+    sql.one(
+        "SELECT 1 FROM apps WHERE id = ?1 FOR UPDATE",
+        &values![id],
+        |_| Ok(()),
+    )
+    .await
 }
 
 async fn revoke(sql: &Sql<'_>, key: &AppKey, now: Timestamp) -> Result<(), Failure> {
-    let revoked = AppKey { revoked_at: key.revoked_at.or(Some(now)), ..key.clone() };
+    let revoked = AppKey {
+        revoked_at: key.revoked_at.or(Some(now)),
+        ..key.clone()
+    };
     let update = "UPDATE app_keys SET revoked_at = ?2, body = ?3 WHERE id = ?1";
-    sql.execute(update, &values![key.id, revoked.revoked_at, Json::of(&revoked)]).await?;
+    sql.execute(
+        update,
+        &values![key.id, revoked.revoked_at, Json::of(&revoked)],
+    )
+    .await?;
     Ok(())
 }
 
 /// Deletes an app; returns the keys that this revoked.
 pub async fn delete(sql: &Sql<'_>, id: AppId, now: Timestamp) -> Result<Vec<AppKeyId>, Failure> {
     hold(sql, id).await?;
-    let live: Vec<AppKey> = keys(sql, id).await?.into_iter().filter(|key| key.revoked_at.is_none()).collect();
+    let live: Vec<AppKey> = keys(sql, id)
+        .await?
+        .into_iter()
+        .filter(|key| key.revoked_at.is_none())
+        .collect();
     for key in &live {
         revoke(sql, key, now).await?;
     }
     for table in ["app_usage", "app_agents", "interventions"] {
-        sql.execute(&format!("DELETE FROM {table} WHERE app = ?1"), &values![id]).await?;
+        sql.execute(&format!("DELETE FROM {table} WHERE app = ?1"), &values![id])
+            .await?;
     }
     // Other nodes need only the ids, to learn of the revocation.
-    sql.execute("UPDATE app_keys SET body = '{}' WHERE app = ?1", &values![id]).await?;
+    sql.execute(
+        "UPDATE app_keys SET body = '{}' WHERE app = ?1",
+        &values![id],
+    )
+    .await?;
     app_history::forget_app(sql, id).await?;
-    sql.execute("DELETE FROM apps WHERE id = ?1", &values![id]).await?;
+    sql.execute("DELETE FROM apps WHERE id = ?1", &values![id])
+        .await?;
     Ok(live.into_iter().map(|key| key.id).collect())
 }
 
@@ -115,28 +161,43 @@ pub async fn create_key(
         return Err(StoreError::LimitReached.into());
     }
     let insert = "INSERT INTO app_keys (id, app, body, made_by) VALUES (?1, ?2, ?3, ?4)";
-    sql.execute(insert, &values![key.id, key.app, Json::of(key), made_by]).await?;
+    sql.execute(insert, &values![key.id, key.app, Json::of(key), made_by])
+        .await?;
     Ok(())
 }
 
 /// A key, and its app.
 pub async fn key(sql: &Sql<'_>, id: AppKeyId) -> Result<(AppKey, App), Failure> {
     let query = "SELECT app_keys.body, apps.body FROM app_keys JOIN apps ON apps.id = app_keys.app WHERE app_keys.id = ?1";
-    let (key, app): (AppKey, App) =
-        sql.one(query, &values![id], |row| Ok((row.document()?, row.document()?))).await?;
+    let (key, app): (AppKey, App) = sql
+        .one(query, &values![id], |row| {
+            Ok((row.document()?, row.document()?))
+        })
+        .await?;
     users::require_active(sql, app.owner).await?;
     Ok((key, app))
 }
 
 /// Keys of an app, oldest first.
 pub async fn keys(sql: &Sql<'_>, app: AppId) -> Result<Vec<AppKey>, Failure> {
-    sql.many("SELECT body FROM app_keys WHERE app = ?1 ORDER BY id", &values![app], |row| row.document())
-        .await
+    sql.many(
+        "SELECT body FROM app_keys WHERE app = ?1 ORDER BY id",
+        &values![app],
+        |row| row.document(),
+    )
+    .await
 }
 
-pub async fn revoke_key(sql: &Sql<'_>, app: AppId, id: AppKeyId, now: Timestamp) -> Result<(), Failure> {
+pub async fn revoke_key(
+    sql: &Sql<'_>,
+    app: AppId,
+    id: AppKeyId,
+    now: Timestamp,
+) -> Result<(), Failure> {
     let query = "SELECT body FROM app_keys WHERE app = ?1 AND id = ?2 FOR UPDATE";
-    let key: AppKey = sql.one(query, &values![app, id], |row| row.document()).await?;
+    let key: AppKey = sql
+        .one(query, &values![app, id], |row| row.document())
+        .await?;
     revoke(sql, &key, now).await
 }
 
@@ -147,7 +208,9 @@ pub async fn revoke_keys_made_by(
     now: Timestamp,
 ) -> Result<Vec<CredentialId>, Failure> {
     let live = "SELECT body FROM app_keys WHERE made_by = ?1 AND revoked_at IS NULL ORDER BY id FOR UPDATE";
-    let keys: Vec<AppKey> = sql.many(live, &values![token], |row| row.document()).await?;
+    let keys: Vec<AppKey> = sql
+        .many(live, &values![token], |row| row.document())
+        .await?;
     for key in &keys {
         revoke(sql, key, now).await?;
     }
@@ -167,27 +230,38 @@ pub async fn count_usage(
         ON CONFLICT (app, month) DO UPDATE SET messages = app_usage.messages + excluded.messages,
             connections_most = greatest(app_usage.connections_most, excluded.connections_most)
         RETURNING messages, connections_most";
-    let read = |row: &mut Row<'_>| Ok(AppUsage { messages: row.take()?, connections_most: row.take()? });
-    let counted = sql.optional(count, &values![app, month, messages, connections], read).await?;
+    let read = |row: &mut Row<'_>| {
+        Ok(AppUsage {
+            messages: row.take()?,
+            connections_most: row.take()?,
+        })
+    };
+    let counted = sql
+        .optional(count, &values![app, month, messages, connections], read)
+        .await?;
     Ok(counted.unwrap_or_default())
 }
 
 #[async_trait]
 impl AppStore for SqlStore {
     async fn create_app(&self, app: App, apps_max: usize) -> StoreResult<()> {
-        self.write(transaction!(|sql| create(sql, &app, apps_max).await)).await
+        self.write(transaction!(|sql| create(sql, &app, apps_max).await))
+            .await
     }
 
     async fn app(&self, owner: Option<UserId>, id: AppId) -> StoreResult<App> {
-        self.read(transaction!(|sql| app(sql, owner, id).await)).await
+        self.read(transaction!(|sql| app(sql, owner, id).await))
+            .await
     }
 
     async fn apps(&self, owner: Option<UserId>, page: PageRequest) -> StoreResult<Page<App>> {
-        self.read(transaction!(|sql| apps(sql, owner, &page).await)).await
+        self.read(transaction!(|sql| apps(sql, owner, &page).await))
+            .await
     }
 
     async fn save_app(&self, app: App, agents: Option<Vec<AgentId>>) -> StoreResult<()> {
-        self.write(transaction!(|sql| save(sql, &app, agents.as_deref()).await)).await
+        self.write(transaction!(|sql| save(sql, &app, agents.as_deref()).await))
+            .await
     }
 
     async fn app_agents(&self, app: AppId) -> StoreResult<Vec<AgentId>> {
@@ -195,11 +269,13 @@ impl AppStore for SqlStore {
     }
 
     async fn app_of_agent(&self, agent: AgentId) -> StoreResult<App> {
-        self.read(transaction!(|sql| of_agent(sql, agent).await)).await
+        self.read(transaction!(|sql| of_agent(sql, agent).await))
+            .await
     }
 
     async fn delete_app(&self, id: AppId, now: Timestamp) -> StoreResult<Vec<AppKeyId>> {
-        self.write(transaction!(|sql| delete(sql, id, now).await)).await
+        self.write(transaction!(|sql| delete(sql, id, now).await))
+            .await
     }
 
     async fn create_app_key(
@@ -208,7 +284,10 @@ impl AppStore for SqlStore {
         made_by: Option<CredentialId>,
         keys_max: usize,
     ) -> StoreResult<()> {
-        self.write(transaction!(|sql| create_key(sql, &key, made_by, keys_max).await)).await
+        self.write(transaction!(
+            |sql| create_key(sql, &key, made_by, keys_max).await
+        ))
+        .await
     }
 
     async fn app_key(&self, id: AppKeyId) -> StoreResult<(AppKey, App)> {
@@ -220,7 +299,8 @@ impl AppStore for SqlStore {
     }
 
     async fn revoke_app_key(&self, app: AppId, id: AppKeyId, now: Timestamp) -> StoreResult<()> {
-        self.write(transaction!(|sql| revoke_key(sql, app, id, now).await)).await
+        self.write(transaction!(|sql| revoke_key(sql, app, id, now).await))
+            .await
     }
 
     async fn count_app_usage(
@@ -230,6 +310,14 @@ impl AppStore for SqlStore {
         messages: u64,
         connections: u64,
     ) -> StoreResult<AppUsage> {
-        self.write(transaction!(|sql| count_usage(sql, app, month, messages, connections).await)).await
+        self.write(transaction!(|sql| count_usage(
+            sql,
+            app,
+            month,
+            messages,
+            connections
+        )
+        .await))
+            .await
     }
 }

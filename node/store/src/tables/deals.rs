@@ -20,24 +20,45 @@ const NO_TEAM: [u8; 16] = [0; 16];
 
 /// The team is part of the key, because the opener of a negotiation chooses its id, and could choose that of a vote.
 fn team_of(deal: Deal) -> [u8; 16] {
-    if let Deal::Vote(team, _) = deal { *team.as_bytes() } else { NO_TEAM }
+    if let Deal::Vote(team, _) = deal {
+        *team.as_bytes()
+    } else {
+        NO_TEAM
+    }
 }
 
 /// This comes first in its transaction. The lock ensures that the task's end sees the new wait.
 pub async fn lock_task(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), Failure> {
-    let Some(wait) = &writes.wait else { return Ok(()) };
+    let Some(wait) = &writes.wait else {
+        return Ok(());
+    };
     let task = locks::direct(sql, wait.task).await?;
-    Ok(check_worker(&task, wait.agent, None).map_err(|refusal| StoreError::Refused(Box::new(refusal)))?)
+    Ok(check_worker(&task, wait.agent, None)
+        .map_err(|refusal| StoreError::Refused(Box::new(refusal)))?)
 }
 
 pub async fn write(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), Failure> {
-    if let Some(DealWait { deal, task, agent, ends_at }) = writes.wait {
+    if let Some(DealWait {
+        deal,
+        task,
+        agent,
+        ends_at,
+    }) = writes.wait
+    {
         let insert = "INSERT INTO deal_waits (deal, team, task, agent, ends_at, due_at, revision) VALUES (?1, ?2, ?3, ?4, ?5, ?5, 0)";
-        sql.defer(insert, &values![deal.id(), team_of(deal), task, agent, ends_at]).await?;
+        sql.defer(
+            insert,
+            &values![deal.id(), team_of(deal), task, agent, ends_at],
+        )
+        .await?;
     }
     for (deal, result) in &writes.news {
         let update = "UPDATE deal_waits SET revision = revision + 1, due_at = ?3, result = ?4 WHERE deal = ?1 AND team = ?2";
-        sql.defer(update, &values![deal.id(), team_of(*deal), writes.now, result.as_ref()]).await?;
+        sql.defer(
+            update,
+            &values![deal.id(), team_of(*deal), writes.now, result.as_ref()],
+        )
+        .await?;
     }
     Box::pin(writes::create_triggered(sql, &writes.tasks)).await
 }
@@ -48,9 +69,16 @@ fn read_due(row: &mut Row<'_>) -> Result<DueDealWait, Failure> {
         (id, team) => Deal::Vote(TeamId::from_bytes(team), VoteId::from_bytes(id)),
     };
     Ok(DueDealWait {
-        wait: DealWait { deal, task: row.take()?, agent: row.take()?, ends_at: row.take()? },
+        wait: DealWait {
+            deal,
+            task: row.take()?,
+            agent: row.take()?,
+            ends_at: row.take()?,
+        },
         revision: row.take()?,
-        result: row.cell()?.json_or(SUBSTITUTE, Damage::somewhere_in("deal_waits")),
+        result: row
+            .cell()?
+            .json_or(SUBSTITUTE, Damage::somewhere_in("deal_waits")),
         has_task_ended: row.take()?,
     })
 }
@@ -61,13 +89,20 @@ impl DealStore for SqlStore {
         const DUE: &str = "SELECT deal, team, task, agent, ends_at, revision, result,
                 (SELECT ended_at FROM tasks WHERE tasks.id = deal_waits.task) IS NOT NULL
             FROM deal_waits WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2";
-        self.read(transaction!(|sql| sql.many(DUE, &values![now, limit], read_due).await)).await
+        self.read(transaction!(|sql| sql
+            .many(DUE, &values![now, limit], read_due)
+            .await))
+            .await
     }
 
     async fn set_deal_result(&self, deal: Deal, revision: u64, result: Json) -> StoreResult<()> {
-        let update = format!("UPDATE deal_waits SET result = ?4, revision = revision + 1 WHERE {UNCHANGED}");
+        let update =
+            format!("UPDATE deal_waits SET result = ?4, revision = revision + 1 WHERE {UNCHANGED}");
         self.write(transaction!(|sql| sql
-            .defer(&update, &values![deal.id(), team_of(deal), revision, &result])
+            .defer(
+                &update,
+                &values![deal.id(), team_of(deal), revision, &result]
+            )
             .await))
             .await
     }
@@ -82,9 +117,19 @@ impl DealStore for SqlStore {
             let values = values![deal.id(), team_of(deal), revision, due_at];
             match due_at {
                 Some(_) => {
-                    sql.defer(&format!("UPDATE deal_waits SET due_at = ?4 WHERE {UNCHANGED}"), &values).await
+                    sql.defer(
+                        &format!("UPDATE deal_waits SET due_at = ?4 WHERE {UNCHANGED}"),
+                        &values,
+                    )
+                    .await
                 }
-                None => sql.defer(&format!("DELETE FROM deal_waits WHERE {UNCHANGED}"), &values[..3]).await,
+                None => {
+                    sql.defer(
+                        &format!("DELETE FROM deal_waits WHERE {UNCHANGED}"),
+                        &values[..3],
+                    )
+                    .await
+                }
             }
         }))
         .await

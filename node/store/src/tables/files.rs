@@ -17,8 +17,7 @@ use crate::SqlStore;
 use crate::sql::row::broken;
 use crate::sql::{Dialect, Failure, Row, Sql, transaction, values};
 
-const COLUMNS: &str =
-    "id, client, external_client, name, media_type, size, sha256, piece_bytes, is_in_bucket, created_at";
+const COLUMNS: &str = "id, client, external_client, name, media_type, size, sha256, piece_bytes, is_in_bucket, created_at";
 
 fn read(row: &mut Row<'_>) -> Result<StoredFile, Failure> {
     Ok(StoredFile {
@@ -56,18 +55,27 @@ async fn begin(sql: &Sql<'_>, file: &StoredFile, due_at: Timestamp) -> Result<()
     sql.execute(&insert, &row).await.map(drop)
 }
 
-async fn add_piece(sql: &Sql<'_>, file: FileId, piece: &NewPiece, due_at: Timestamp) -> Result<(), Failure> {
+async fn add_piece(
+    sql: &Sql<'_>,
+    file: FileId,
+    piece: &NewPiece,
+    due_at: Timestamp,
+) -> Result<(), Failure> {
     let grow = "UPDATE files SET size = CASE WHEN size < ?2 THEN ?2 ELSE size END, due_at = ?3 WHERE id = ?1 AND state = 'uploading'";
     if sql.execute(grow, &values![file, piece.end, due_at]).await? == 0 {
         return Err(StoreError::NotFound.into());
     }
-    let Some(stored) = &piece.stored else { return Ok(()) };
+    let Some(stored) = &piece.stored else {
+        return Ok(());
+    };
     if sql.dialect() == Dialect::Postgres {
         // Otherwise the next checkpoint syncs gigabytes at once, and every commit waits for the disk.
         sql.batch("SET LOCAL backend_flush_after = '256kB'").await?;
     }
     let insert = "INSERT INTO file_pieces (file, number, data) VALUES (?1, ?2, ?3)";
-    sql.execute(insert, &values![file, piece.number, &stored[..]]).await.map(drop)
+    sql.execute(insert, &values![file, piece.number, &stored[..]])
+        .await
+        .map(drop)
 }
 
 async fn reuse(
@@ -76,7 +84,11 @@ async fn reuse(
     sameness: Sameness,
     kept_until: Timestamp,
 ) -> Result<Option<StoredFile>, Failure> {
-    let of_user = if file.external_client.is_some() { "= ?2" } else { "IS NULL AND ?2::text IS NULL" };
+    let of_user = if file.external_client.is_some() {
+        "= ?2"
+    } else {
+        "IS NULL AND ?2::text IS NULL"
+    };
     let same = format!(
         "SELECT {COLUMNS} FROM files WHERE client = ?1 AND external_client {of_user} AND sha256 = ?3 AND state = 'ready'
             AND (?4 OR name = ?5 AND media_type = ?6) ORDER BY id LIMIT 1 FOR UPDATE"
@@ -92,20 +104,42 @@ async fn reuse(
     ];
     let found = sql.optional(&same, &asked, read).await?;
     if let Some(found) = &found {
-        sql.execute("UPDATE files SET kept_until = ?2 WHERE id = ?1", &values![found.id, kept_until]).await?;
+        sql.execute(
+            "UPDATE files SET kept_until = ?2 WHERE id = ?1",
+            &values![found.id, kept_until],
+        )
+        .await?;
     }
     Ok(found)
 }
 
-async fn finish(sql: &Sql<'_>, file: &StoredFile, kept_until: Timestamp) -> Result<StoredFile, Failure> {
+async fn finish(
+    sql: &Sql<'_>,
+    file: &StoredFile,
+    kept_until: Timestamp,
+) -> Result<StoredFile, Failure> {
     let earlier = reuse(sql, file, Sameness::ContentNameAndType, kept_until).await?;
     if let Some(earlier) = &earlier {
-        sql.execute("UPDATE files SET is_attached = false WHERE id = ?1", &values![earlier.id]).await?;
+        sql.execute(
+            "UPDATE files SET is_attached = false WHERE id = ?1",
+            &values![earlier.id],
+        )
+        .await?;
     }
-    let (state, due_at) =
-        if earlier.is_some() { ("discarded", AT_ONCE) } else { ("ready", kept_until.unix_ms()) };
+    let (state, due_at) = if earlier.is_some() {
+        ("discarded", AT_ONCE)
+    } else {
+        ("ready", kept_until.unix_ms())
+    };
     let end = "UPDATE files SET state = ?2, size = ?3, sha256 = ?4, kept_until = ?5, due_at = ?6 WHERE id = ?1 AND state = 'uploading'";
-    if sql.execute(end, &values![file.id, state, file.size, &file.sha256, kept_until, due_at]).await? == 0 {
+    if sql
+        .execute(
+            end,
+            &values![file.id, state, file.size, &file.sha256, kept_until, due_at],
+        )
+        .await?
+        == 0
+    {
         return Err(StoreError::NotFound.into());
     }
     Ok(earlier.unwrap_or_else(|| file.clone()))
@@ -127,15 +161,24 @@ async fn readable(
 #[async_trait]
 impl FileStore for SqlStore {
     async fn begin_upload(&self, file: StoredFile, due_at: Timestamp) -> StoreResult<()> {
-        self.write(transaction!(|sql| begin(sql, &file, due_at).await)).await
+        self.write(transaction!(|sql| begin(sql, &file, due_at).await))
+            .await
     }
 
     async fn add_piece(&self, file: FileId, piece: NewPiece, due_at: Timestamp) -> StoreResult<()> {
-        self.write(transaction!(|sql| add_piece(sql, file, &piece, due_at).await)).await
+        self.write(transaction!(
+            |sql| add_piece(sql, file, &piece, due_at).await
+        ))
+        .await
     }
 
-    async fn finish_upload(&self, file: StoredFile, kept_until: Timestamp) -> StoreResult<StoredFile> {
-        self.write(transaction!(|sql| finish(sql, &file, kept_until).await)).await
+    async fn finish_upload(
+        &self,
+        file: StoredFile,
+        kept_until: Timestamp,
+    ) -> StoreResult<StoredFile> {
+        self.write(transaction!(|sql| finish(sql, &file, kept_until).await))
+            .await
     }
 
     async fn reuse_file(
@@ -144,37 +187,65 @@ impl FileStore for SqlStore {
         sameness: Sameness,
         kept_until: Timestamp,
     ) -> StoreResult<Option<StoredFile>> {
-        self.write(transaction!(|sql| reuse(sql, &file, sameness, kept_until).await)).await
+        self.write(transaction!(
+            |sql| reuse(sql, &file, sameness, kept_until).await
+        ))
+        .await
     }
 
-    async fn file(&self, id: FileId, reader: Option<FileReader>) -> StoreResult<Option<StoredFile>> {
-        self.read(transaction!(|sql| readable(sql, id, reader.as_ref()).await)).await
+    async fn file(
+        &self,
+        id: FileId,
+        reader: Option<FileReader>,
+    ) -> StoreResult<Option<StoredFile>> {
+        self.read(transaction!(|sql| readable(sql, id, reader.as_ref()).await))
+            .await
     }
 
     async fn file_piece(&self, id: FileId, number: u64) -> StoreResult<Option<Bytes>> {
         let query = "SELECT data FROM file_pieces WHERE file = ?1 AND number = ?2";
         let read = |row: &mut Row<'_>| Ok(Bytes::copy_from_slice(row.cell()?.bytes()));
-        self.read(transaction!(|sql| sql.optional(query, &values![id, number], read).await)).await
+        self.read(transaction!(|sql| sql
+            .optional(query, &values![id, number], read)
+            .await))
+            .await
     }
 
-    async fn attach_files(&self, attachment: Attachment, reader: FileReader) -> StoreResult<Option<FileId>> {
-        self.write(transaction!(|sql| holders::attach(sql, &attachment, &reader).await)).await
+    async fn attach_files(
+        &self,
+        attachment: Attachment,
+        reader: FileReader,
+    ) -> StoreResult<Option<FileId>> {
+        self.write(transaction!(|sql| holders::attach(
+            sql,
+            &attachment,
+            &reader
+        )
+        .await))
+            .await
     }
 
     async fn files_of_task(&self, task: TaskId) -> StoreResult<Vec<StoredFile>> {
         let query = format!(
             "SELECT {COLUMNS} FROM task_files JOIN files ON id = file WHERE task = ?1 AND state = 'ready' ORDER BY file"
         );
-        self.read(transaction!(|sql| sql.many(&query, &values![task], read).await)).await
+        self.read(transaction!(|sql| sql
+            .many(&query, &values![task], read)
+            .await))
+            .await
     }
 
     async fn discard_files(&self, selection: FileSelection) -> StoreResult<usize> {
-        self.write(transaction!(|sql| deletion::discard(sql, &selection).await)).await
+        self.write(transaction!(|sql| deletion::discard(sql, &selection).await))
+            .await
     }
 
     async fn due_files(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<FileId>> {
         let query = "SELECT id FROM files WHERE due_at IS NOT NULL AND due_at <= ?1 ORDER BY due_at LIMIT ?2";
-        self.read(transaction!(|sql| sql.many(query, &values![now, limit], |row| row.take()).await)).await
+        self.read(transaction!(|sql| sql
+            .many(query, &values![now, limit], |row| row.take())
+            .await))
+            .await
     }
 
     async fn released_files(
@@ -183,14 +254,20 @@ impl FileStore for SqlStore {
         now: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<FileId>> {
-        self.read(transaction!(|sql| deletion::released(sql, &clients, now, limit).await)).await
+        self.read(transaction!(|sql| deletion::released(
+            sql, &clients, now, limit
+        )
+        .await))
+            .await
     }
 
     async fn review_files(&self, ids: Vec<FileId>, now: Timestamp) -> StoreResult<Vec<StoredFile>> {
-        self.write(transaction!(|sql| deletion::review(sql, &ids, now).await)).await
+        self.write(transaction!(|sql| deletion::review(sql, &ids, now).await))
+            .await
     }
 
     async fn delete_file_rows(&self, ids: Vec<FileId>) -> StoreResult<bool> {
-        self.write(transaction!(|sql| deletion::delete_some(sql, &ids).await)).await
+        self.write(transaction!(|sql| deletion::delete_some(sql, &ids).await))
+            .await
     }
 }

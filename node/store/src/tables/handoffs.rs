@@ -1,7 +1,9 @@
 //! Handoffs, whose message and task are created atomically.
 
 use async_trait::async_trait;
-use muster_actors::ports::store::{Accepted, HandoffStore, NewMessage, Settle, StoreError, StoreResult};
+use muster_actors::ports::store::{
+    Accepted, HandoffStore, NewMessage, Settle, StoreError, StoreResult,
+};
 use muster_protocol::base::ids::{MessageId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -44,8 +46,10 @@ pub async fn create(
     task: &Task,
     handoff: &Handoff,
 ) -> Result<Accepted, Failure> {
-    let accepted =
-        messages::accept(sql, std::slice::from_ref(message)).await?.pop().unwrap_or(Accepted::Mismatch);
+    let accepted = messages::accept(sql, std::slice::from_ref(message))
+        .await?
+        .pop()
+        .unwrap_or(Accepted::Mismatch);
     if accepted != Accepted::New {
         return Ok(accepted);
     }
@@ -54,7 +58,11 @@ pub async fn create(
 }
 
 /// Adds the handoff of a task that is stored, with its message. Fails if that is a duplicate.
-pub async fn add_to_task(sql: &Sql<'_>, message: &NewMessage, handoff: &Handoff) -> Result<(), Failure> {
+pub async fn add_to_task(
+    sql: &Sql<'_>,
+    message: &NewMessage,
+    handoff: &Handoff,
+) -> Result<(), Failure> {
     if messages::accept(sql, std::slice::from_ref(message)).await? != [Accepted::New] {
         return Err(StoreError::AlreadyExists.into());
     }
@@ -76,10 +84,21 @@ async fn insert(sql: &Sql<'_>, handoff: &Handoff) -> Result<(), Failure> {
         handoff.declined_at,
         handoff.reason.as_ref(),
     ];
-    sql.execute(&format!("INSERT INTO handoffs ({COLUMNS}) VALUES ({})", marks(COLUMNS)), &values).await?;
+    sql.execute(
+        &format!(
+            "INSERT INTO handoffs ({COLUMNS}) VALUES ({})",
+            marks(COLUMNS)
+        ),
+        &values,
+    )
+    .await?;
     if let Some(now) = handoff.accepted_at {
-        let acknowledgement =
-            Settle { id: handoff.message, to: handoff.to, verdict: Verdict::Acknowledged, now };
+        let acknowledgement = Settle {
+            id: handoff.message,
+            to: handoff.to,
+            verdict: Verdict::Acknowledged,
+            now,
+        };
         Box::pin(messages::settle(sql, &[acknowledgement])).await?;
     }
     Ok(())
@@ -87,13 +106,22 @@ async fn insert(sql: &Sql<'_>, handoff: &Handoff) -> Result<(), Failure> {
 
 /// The handoff of a message.
 pub async fn handoff(sql: &Sql<'_>, id: MessageId) -> Result<Handoff, Failure> {
-    sql.one(&format!("SELECT {COLUMNS} FROM handoffs WHERE message = ?1"), &values![id], read_handoff).await
+    sql.one(
+        &format!("SELECT {COLUMNS} FROM handoffs WHERE message = ?1"),
+        &values![id],
+        read_handoff,
+    )
+    .await
 }
 
 /// The handoff that created a task, if any.
 pub async fn of_task(sql: &Sql<'_>, task: TaskId) -> Result<Option<Handoff>, Failure> {
-    sql.optional(&format!("SELECT {COLUMNS} FROM handoffs WHERE task = ?1"), &values![task], read_handoff)
-        .await
+    sql.optional(
+        &format!("SELECT {COLUMNS} FROM handoffs WHERE task = ?1"),
+        &values![task],
+        read_handoff,
+    )
+    .await
 }
 
 /// Records the recipient's answer. Returns nothing for a repeat.
@@ -114,11 +142,21 @@ pub async fn answer(
     };
     let update = "UPDATE handoffs SET accepted_at = ?1, declined_at = ?2, reason = ?3, to_cancel = ?4 WHERE message = ?5";
     let is_declined = after.declined_at.is_some();
-    let values = values![after.accepted_at, after.declined_at, after.reason.as_ref(), is_declined, id];
+    let values = values![
+        after.accepted_at,
+        after.declined_at,
+        after.reason.as_ref(),
+        is_declined,
+        id
+    ];
     sql.execute(update, &values).await?;
     if let Some(mut record) = task.queue.filter(|_| !is_declined) {
         record.handoff = Some(HandoffStage::Accepted);
-        sql.defer("UPDATE tasks SET queue = ?2 WHERE id = ?1", &values![task.id, Json::of(&record)]).await?;
+        sql.defer(
+            "UPDATE tasks SET queue = ?2 WHERE id = ?1",
+            &values![task.id, Json::of(&record)],
+        )
+        .await?;
     }
     Ok(Some(after))
 }
@@ -136,9 +174,15 @@ pub async fn decline(
             (SELECT 1 FROM tasks WHERE id = handoffs.task AND provider = handoffs.to_agent
                 AND (status = 'pending' OR ?4 AND status = 'in_progress'))";
     let row = |(message, reason): &(MessageId, Option<&str>)| {
-        Vec::from(values![*message, reason.map(ToOwned::to_owned), now, begun_too])
+        Vec::from(values![
+            *message,
+            reason.map(ToOwned::to_owned),
+            now,
+            begun_too
+        ])
     };
-    sql.each(decline, &of.iter().map(row).collect::<Vec<_>>()).await?;
+    sql.each(decline, &of.iter().map(row).collect::<Vec<_>>())
+        .await?;
     Ok(())
 }
 
@@ -164,8 +208,11 @@ impl HandoffStore for SqlStore {
         handoff: Handoff,
     ) -> StoreResult<Accepted> {
         let task = std::sync::Arc::new(task);
-        self.write_submission(task.clone(), transaction!(|sql| create(sql, &message, &task, &handoff).await))
-            .await
+        self.write_submission(
+            task.clone(),
+            transaction!(|sql| create(sql, &message, &task, &handoff).await),
+        )
+        .await
     }
 
     async fn handoff(&self, id: MessageId) -> StoreResult<Handoff> {
@@ -173,7 +220,8 @@ impl HandoffStore for SqlStore {
     }
 
     async fn handoff_of_task(&self, task: TaskId) -> StoreResult<Option<Handoff>> {
-        self.read(transaction!(|sql| of_task(sql, task).await)).await
+        self.read(transaction!(|sql| of_task(sql, task).await))
+            .await
     }
 
     async fn answer_handoff(
@@ -182,14 +230,17 @@ impl HandoffStore for SqlStore {
         said: Answer,
         now: Timestamp,
     ) -> StoreResult<Option<Handoff>> {
-        self.write(transaction!(|sql| answer(sql, id, &said, now).await)).await
+        self.write(transaction!(|sql| answer(sql, id, &said, now).await))
+            .await
     }
 
     async fn handoffs_to_cancel(&self, limit: usize) -> StoreResult<Vec<MessageId>> {
-        self.read(transaction!(|sql| to_cancel(sql, limit).await)).await
+        self.read(transaction!(|sql| to_cancel(sql, limit).await))
+            .await
     }
 
     async fn handoff_cancelled(&self, id: MessageId) -> StoreResult<()> {
-        self.write(transaction!(|sql| cancelled(sql, id).await)).await
+        self.write(transaction!(|sql| cancelled(sql, id).await))
+            .await
     }
 }

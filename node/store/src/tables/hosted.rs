@@ -5,7 +5,9 @@ mod instances;
 mod timers;
 
 use async_trait::async_trait;
-use muster_actors::ports::store::{AgentClass, ClassOwner, DueTimer, HostedStore, NewTimer, StoreResult};
+use muster_actors::ports::store::{
+    AgentClass, ClassOwner, DueTimer, HostedStore, NewTimer, StoreResult,
+};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::hosted::frame::Access;
@@ -26,7 +28,11 @@ impl HostedStore for SqlStore {
         owners: Vec<ClassOwner>,
         most: usize,
     ) -> StoreResult<AgentClass> {
-        self.write(transaction!(|sql| classes::claim(sql, &name, access, &owners, most).await)).await
+        self.write(transaction!(|sql| classes::claim(
+            sql, &name, access, &owners, most
+        )
+        .await))
+            .await
     }
 
     async fn assign_class(
@@ -35,68 +41,114 @@ impl HostedStore for SqlStore {
         owner: ClassOwner,
         access_min: Access,
     ) -> StoreResult<AgentClass> {
-        self.write(transaction!(|sql| classes::assign(sql, &name, owner, access_min).await)).await
+        self.write(transaction!(|sql| classes::assign(
+            sql, &name, owner, access_min
+        )
+        .await))
+            .await
     }
 
     async fn purge_class_timers(&self, name: SmolStr, rows_max: usize) -> StoreResult<usize> {
-        self.write(transaction!(|sql| classes::purge_table(sql, "hosted_timers", &name, rows_max).await))
+        self.write(transaction!(|sql| classes::purge_table(
+            sql,
+            "hosted_timers",
+            &name,
+            rows_max
+        )
+        .await))
             .await
     }
 
     async fn purge_class(&self, name: SmolStr, rows_max: usize) -> StoreResult<usize> {
-        self.write(transaction!(|sql| classes::purge(sql, &name, rows_max).await)).await
+        self.write(transaction!(
+            |sql| classes::purge(sql, &name, rows_max).await
+        ))
+        .await
     }
 
     async fn classes_of(&self, owner: ClassOwner) -> StoreResult<Vec<SmolStr>> {
-        self.read(transaction!(|sql| classes::of_owner(sql, owner).await)).await
+        self.read(transaction!(|sql| classes::of_owner(sql, owner).await))
+            .await
     }
 
     async fn agent_class(&self, name: SmolStr) -> StoreResult<Option<AgentClass>> {
-        self.read(transaction!(|sql| classes::one(sql, &name).await)).await
+        self.read(transaction!(|sql| classes::one(sql, &name).await))
+            .await
     }
 
     async fn claim_instance(&self, key: Key, now: Timestamp, most: usize) -> StoreResult<Claimed> {
-        self.write(transaction!(|sql| instances::claim(sql, &key, now, most).await)).await
+        self.write(transaction!(
+            |sql| instances::claim(sql, &key, now, most).await
+        ))
+        .await
     }
 
     async fn has_instance(&self, key: Key) -> StoreResult<bool> {
-        self.read(transaction!(|sql| instances::exists(sql, &key).await)).await
+        self.read(transaction!(|sql| instances::exists(sql, &key).await))
+            .await
     }
 
     async fn instance_state(&self, key: Key) -> StoreResult<Option<(u64, Option<Json>)>> {
-        self.read(transaction!(|sql| instances::state(sql, &key).await)).await
+        self.read(transaction!(|sql| instances::state(sql, &key).await))
+            .await
     }
 
     async fn save_instance(&self, key: Key, epoch: u64, change: Change) -> StoreResult<()> {
-        self.write(transaction!(|sql| instances::save(sql, &key, epoch, &change).await)).await
+        self.write(transaction!(|sql| instances::save(
+            sql, &key, epoch, &change
+        )
+        .await))
+            .await
     }
 
     async fn tidy_instance(&self, key: Key, epoch: u64) -> StoreResult<()> {
-        self.write(transaction!(|sql| instances::tidy(sql, &key, epoch).await)).await
+        self.write(transaction!(|sql| instances::tidy(sql, &key, epoch).await))
+            .await
     }
 
     async fn delete_instance(&self, key: Key, epoch: u64) -> StoreResult<()> {
-        self.write(transaction!(|sql| instances::delete(sql, &key, epoch).await)).await
+        self.write(transaction!(|sql| instances::delete(sql, &key, epoch).await))
+            .await
     }
 
     async fn remove_instance(&self, key: Key) -> StoreResult<()> {
-        self.write(transaction!(|sql| instances::remove(sql, &key).await)).await
+        self.write(transaction!(|sql| instances::remove(sql, &key).await))
+            .await
     }
 
     async fn instance_database(&self, key: Key) -> StoreResult<Vec<u8>> {
-        self.read(transaction!(|sql| instances::database(sql, &key).await)).await
+        self.read(transaction!(|sql| instances::database(sql, &key).await))
+            .await
     }
 
     async fn set_timer(&self, key: Key, epoch: u64, set: NewTimer) -> StoreResult<Timer> {
-        self.write(transaction!(|sql| timers::set(sql, &key, epoch, &set).await)).await
+        self.write(transaction!(|sql| timers::set(sql, &key, epoch, &set).await))
+            .await
     }
 
-    async fn timers(&self, key: Key, id: Option<SmolStr>, skip: u32, most: usize) -> StoreResult<Vec<Timer>> {
-        self.read(transaction!(|sql| timers::list(sql, &key, id.as_deref(), skip, most).await)).await
+    async fn timers(
+        &self,
+        key: Key,
+        id: Option<SmolStr>,
+        skip: u32,
+        most: usize,
+    ) -> StoreResult<Vec<Timer>> {
+        self.read(transaction!(|sql| timers::list(
+            sql,
+            &key,
+            id.as_deref(),
+            skip,
+            most
+        )
+        .await))
+            .await
     }
 
     async fn cancel_timer(&self, key: Key, epoch: u64, id: SmolStr) -> StoreResult<bool> {
-        self.write(transaction!(|sql| timers::cancel(sql, &key, epoch, &id).await)).await
+        self.write(transaction!(
+            |sql| timers::cancel(sql, &key, epoch, &id).await
+        ))
+        .await
     }
 
     async fn take_timers(
@@ -108,17 +160,30 @@ impl HostedStore for SqlStore {
     ) -> StoreResult<Vec<DueTimer>> {
         // Usually nothing is due, so check with a read and avoid a commit.
         let asked = classes.clone();
-        if !self.read(transaction!(|sql| timers::is_any_due(sql, &asked, now).await)).await? {
+        if !self
+            .read(transaction!(
+                |sql| timers::is_any_due(sql, &asked, now).await
+            ))
+            .await?
+        {
             return Ok(Vec::new());
         }
-        self.write(transaction!(|sql| timers::take(sql, &classes, now, until, most).await)).await
+        self.write(transaction!(|sql| timers::take(
+            sql, &classes, now, until, most
+        )
+        .await))
+            .await
     }
 
     async fn keep_timers(&self, taken: Vec<DueTimer>, until: Timestamp) -> StoreResult<()> {
-        self.write(transaction!(|sql| timers::keep(sql, &taken, until).await)).await
+        self.write(transaction!(|sql| timers::keep(sql, &taken, until).await))
+            .await
     }
 
     async fn end_timer(&self, taken: DueTimer, next: Option<Timer>) -> StoreResult<()> {
-        self.write(transaction!(|sql| timers::end(sql, &taken, next.as_ref()).await)).await
+        self.write(transaction!(
+            |sql| timers::end(sql, &taken, next.as_ref()).await
+        ))
+        .await
     }
 }

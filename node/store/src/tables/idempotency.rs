@@ -24,7 +24,10 @@ fn read_record(row: &mut Row<'_>) -> Result<Record, Failure> {
         answer: None,
     };
     let (status, body): (Option<u16>, Option<Vec<u8>>) = (row.take()?, row.take()?);
-    Ok(Record { answer: status.map(|status| KeptAnswer { status, body }), ..record })
+    Ok(Record {
+        answer: status.map(|status| KeptAnswer { status, body }),
+        ..record
+    })
 }
 
 /// Decides whether to run a request or replay its stored response.
@@ -37,14 +40,24 @@ pub async fn begin(
         "INSERT INTO keyed_requests (key, fingerprint, attempt, state, created_at, lease_until)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6) ON CONFLICT (key) DO";
     let (pending, until) = (KeyState::Pending.as_str(), now.plus_ms(LEASE_MS));
-    let values = values![&request.key, &request.fingerprint, &request.attempt, pending, now, until];
+    let values = values![
+        &request.key,
+        &request.fingerprint,
+        &request.attempt,
+        pending,
+        now,
+        until
+    ];
     // Of concurrent requests, one inserts; the others block until it commits, and then read its row.
     if sql.execute(&format!("{INSERT} NOTHING"), &values).await? == 1 {
         return Ok(Ok(KeyDecision::Run));
     }
-    let query = "SELECT fingerprint, state, created_at, lease_until, status, body FROM keyed_requests
+    let query =
+        "SELECT fingerprint, state, created_at, lease_until, status, body FROM keyed_requests
         WHERE key = ?1 FOR UPDATE";
-    let record = sql.optional(query, &values![&request.key], read_record).await?;
+    let record = sql
+        .optional(query, &values![&request.key], read_record)
+        .await?;
     let begun = idempotency::begin(record.as_ref(), &request.fingerprint, now);
     if begun == Ok(KeyDecision::Run) {
         let again = "UPDATE SET fingerprint = excluded.fingerprint, attempt = excluded.attempt, state = excluded.state,
@@ -64,7 +77,12 @@ pub async fn end(
     let mut body = answer.body.as_deref();
     // A client may erase its task before the response to the worker that ended it gets here.
     if let Some(task) = subjects.task
-        && !sql.exists("SELECT 1 FROM tasks WHERE id = ?1 FOR KEY SHARE", &values![task]).await?
+        && !sql
+            .exists(
+                "SELECT 1 FROM tasks WHERE id = ?1 FOR KEY SHARE",
+                &values![task],
+            )
+            .await?
     {
         body = Some(ERASED_BODY);
     }
@@ -78,14 +96,24 @@ pub async fn end(
     }
 }
 
-async fn index(sql: &Sql<'_>, key: &Hash, created_at: Timestamp, subjects: &Subjects) -> Result<(), Failure> {
+async fn index(
+    sql: &Sql<'_>,
+    key: &Hash,
+    created_at: Timestamp,
+    subjects: &Subjects,
+) -> Result<(), Failure> {
     let insert = "INSERT INTO response_subjects (subject, key, created_at) VALUES (?1, ?2, ?3)
         ON CONFLICT (subject, key) DO UPDATE SET created_at = excluded.created_at";
-    let rows: Vec<_> = subjects.ids.iter().map(|id| Vec::from(values![*id, key, created_at])).collect();
+    let rows: Vec<_> = subjects
+        .ids
+        .iter()
+        .map(|id| Vec::from(values![*id, key, created_at]))
+        .collect();
     sql.each(insert, &rows).await.map(drop)
 }
 
-const UNINDEXED: &str = "SELECT key FROM keyed_requests WHERE body IS NOT NULL AND is_indexed = false";
+const UNINDEXED: &str =
+    "SELECT key FROM keyed_requests WHERE body IS NOT NULL AND is_indexed = false";
 
 pub async fn has_unindexed(sql: &Sql<'_>) -> Result<bool, Failure> {
     sql.exists(&format!("{UNINDEXED} LIMIT 1"), &[]).await
@@ -97,7 +125,11 @@ pub async fn index_some(sql: &Sql<'_>, rows_max: usize) -> Result<(), Failure> {
         "UPDATE keyed_requests SET is_indexed = true WHERE key = ANY(ARRAY({UNINDEXED} LIMIT ?1)) RETURNING key, created_at, body"
     );
     let read = |row: &mut Row<'_>| {
-        Ok((row.take()?, row.take()?, Subjects::of_body(row.take::<Option<_>>()?.unwrap_or_default())))
+        Ok((
+            row.take()?,
+            row.take()?,
+            Subjects::of_body(row.take::<Option<_>>()?.unwrap_or_default()),
+        ))
     };
     for (key, created_at, subjects) in sql.many(&take, &values![rows_max], read).await? {
         index(sql, &key, created_at, &subjects).await?;
@@ -113,11 +145,22 @@ pub async fn erase_responses(
 ) -> Result<usize, Failure> {
     let take = "DELETE FROM response_subjects WHERE (subject, key) IN (
         SELECT subject, key FROM response_subjects WHERE subject = ANY(?1) LIMIT ?2) RETURNING key";
-    let keys: Vec<Hash> =
-        sql.many(take, &values![Value::Ids(subjects.to_vec()), rows_max], |row| row.take()).await?;
-    let rows: Vec<_> =
-        BTreeSet::from_iter(&keys).into_iter().map(|key| Vec::from(values![key, ERASED_BODY])).collect();
-    sql.each("UPDATE keyed_requests SET body = ?2 WHERE key IN (?1)", &rows).await?;
+    let keys: Vec<Hash> = sql
+        .many(
+            take,
+            &values![Value::Ids(subjects.to_vec()), rows_max],
+            |row| row.take(),
+        )
+        .await?;
+    let rows: Vec<_> = BTreeSet::from_iter(&keys)
+        .into_iter()
+        .map(|key| Vec::from(values![key, ERASED_BODY]))
+        .collect();
+    sql.each(
+        "UPDATE keyed_requests SET body = ?2 WHERE key IN (?1)",
+        &rows,
+    )
+    .await?;
     Ok(keys.len())
 }
 
@@ -128,7 +171,10 @@ pub async fn purge(sql: &Sql<'_>, before: Timestamp, rows_max: usize) -> Result<
     let subjects = "DELETE FROM response_subjects WHERE (subject, key) IN (
         SELECT subject, key FROM response_subjects WHERE created_at < ?1 LIMIT ?2 FOR UPDATE SKIP LOCKED)";
     let values = values![before, rows_max];
-    Ok(sql.execute(purge, &values).await?.max(sql.execute(subjects, &values).await?))
+    Ok(sql
+        .execute(purge, &values)
+        .await?
+        .max(sql.execute(subjects, &values).await?))
 }
 
 #[async_trait]
@@ -138,7 +184,8 @@ impl IdempotencyStore for SqlStore {
         request: KeyedRequest,
         now: Timestamp,
     ) -> StoreResult<Result<KeyDecision, Refusal>> {
-        self.write(transaction!(|sql| begin(sql, &request, now).await)).await
+        self.write(transaction!(|sql| begin(sql, &request, now).await))
+            .await
     }
 
     async fn end_request(
@@ -147,10 +194,14 @@ impl IdempotencyStore for SqlStore {
         answer: KeptAnswer,
         subjects: Subjects,
     ) -> StoreResult<()> {
-        self.write(transaction!(|sql| end(sql, &request, &answer, &subjects).await)).await
+        self.write(transaction!(
+            |sql| end(sql, &request, &answer, &subjects).await
+        ))
+        .await
     }
 
     async fn purge_requests(&self, before: Timestamp, rows_max: usize) -> StoreResult<usize> {
-        self.write(transaction!(|sql| purge(sql, before, rows_max).await)).await
+        self.write(transaction!(|sql| purge(sql, before, rows_max).await))
+            .await
     }
 }

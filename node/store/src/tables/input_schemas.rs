@@ -12,7 +12,12 @@ use crate::SqlStore;
 use crate::damage::Damage;
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
-async fn set(sql: &Sql<'_>, agent: AgentId, changes: &SchemaChanges, now: Timestamp) -> Result<(), Failure> {
+async fn set(
+    sql: &Sql<'_>,
+    agent: AgentId,
+    changes: &SchemaChanges,
+    now: Timestamp,
+) -> Result<(), Failure> {
     agents::lock(sql, agent).await?;
     // A schema that is removed leaves `null`, which overrules the older ones of other agents.
     let upsert = "INSERT INTO input_schemas (agent, folded, updated_at, document) VALUES (?1, ?2, ?3, ?4)
@@ -20,7 +25,9 @@ async fn set(sql: &Sql<'_>, agent: AgentId, changes: &SchemaChanges, now: Timest
     let row = |(capability, schema): (&String, _)| {
         Vec::from(values![agent, capability.clone(), now, Json::of(schema)])
     };
-    sql.each(upsert, &changes.iter().map(row).collect::<Vec<_>>()).await.map(drop)
+    sql.each(upsert, &changes.iter().map(row).collect::<Vec<_>>())
+        .await
+        .map(drop)
 }
 
 /// For an agent whose capabilities have changed.
@@ -30,9 +37,16 @@ pub async fn delete_unused(sql: &Sql<'_>, agent: AgentId) -> Result<(), Failure>
     sql.execute(delete, &values![agent]).await.map(drop)
 }
 
-async fn list(sql: &Sql<'_>, search: &CapabilitySearch, of_all: bool) -> Result<Vec<InputSchema>, Failure> {
-    let (in_audience, whose) =
-        if of_all { ("?3::uuid IS NULL", Value::Null) } else { agents::audience(search) };
+async fn list(
+    sql: &Sql<'_>,
+    search: &CapabilitySearch,
+    of_all: bool,
+) -> Result<Vec<InputSchema>, Failure> {
+    let (in_audience, whose) = if of_all {
+        ("?3::uuid IS NULL", Value::Null)
+    } else {
+        agents::audience(search)
+    };
     let query = format!(
         "SELECT (SELECT max(capability) FROM agent_capabilities c WHERE c.agent = newest.agent AND c.folded = newest.folded),
             (SELECT document FROM input_schemas d WHERE d.agent = newest.agent AND d.folded = newest.folded)
@@ -48,10 +62,19 @@ async fn list(sql: &Sql<'_>, search: &CapabilitySearch, of_all: bool) -> Result<
         .collect();
     let read = |row: &mut Row<'_>| {
         let capability: Option<String> = row.take()?;
-        let schema = row.cell()?.document_unless(Damage::somewhere_in("input_schemas"))?;
-        Ok(capability.zip(schema).map(|(capability, schema)| InputSchema { capability, schema }))
+        let schema = row
+            .cell()?
+            .document_unless(Damage::somewhere_in("input_schemas"))?;
+        Ok(capability
+            .zip(schema)
+            .map(|(capability, schema)| InputSchema { capability, schema }))
     };
-    Ok(sql.many(&query, &values, read).await?.into_iter().flatten().collect())
+    Ok(sql
+        .many(&query, &values, read)
+        .await?
+        .into_iter()
+        .flatten()
+        .collect())
 }
 
 #[async_trait]
@@ -62,10 +85,16 @@ impl InputSchemaStore for SqlStore {
         changes: SchemaChanges,
         now: Timestamp,
     ) -> StoreResult<()> {
-        self.write(transaction!(|sql| set(sql, agent, &changes, now).await)).await
+        self.write(transaction!(|sql| set(sql, agent, &changes, now).await))
+            .await
     }
 
-    async fn input_schemas(&self, search: CapabilitySearch, of_all: bool) -> StoreResult<Vec<InputSchema>> {
-        self.read(transaction!(|sql| list(sql, &search, of_all).await)).await
+    async fn input_schemas(
+        &self,
+        search: CapabilitySearch,
+        of_all: bool,
+    ) -> StoreResult<Vec<InputSchema>> {
+        self.read(transaction!(|sql| list(sql, &search, of_all).await))
+            .await
     }
 }

@@ -40,7 +40,8 @@ impl InvitationStore for SqlStore {
     ) -> StoreResult<Vec<Invitation>> {
         self.read_shared(transaction!(|sql| {
             let own_offer = format!(r#"%"agent_id":"{agent}"%"#);
-            sql.many(WAITING, &values![agent, now, limit, own_offer], read).await
+            sql.many(WAITING, &values![agent, now, limit, own_offer], read)
+                .await
         }))
         .await
     }

@@ -52,26 +52,40 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
             entry.at
         ]));
         for Posting { account, .. } in &entry.postings {
-            accounts
-                .insert(account.key(), AccountRow { holder: account.holder(), balance: 0, is_funded: false });
+            accounts.insert(
+                account.key(),
+                AccountRow {
+                    holder: account.holder(),
+                    balance: 0,
+                    is_funded: false,
+                },
+            );
         }
     }
-    let insert =
-        "INSERT INTO ledger_entries (id, kind, operation, reference, at) VALUES (?1, ?2, ?3, ?4, ?5)";
+    let insert = "INSERT INTO ledger_entries (id, kind, operation, reference, at) VALUES (?1, ?2, ?3, ?4, ?5)";
     sql.defer_each(insert, &rows).await?;
     lock_balances(sql, &mut accounts).await?;
     let mut postings = Vec::new();
     for entry in entries {
         for posting in &entry.postings {
             let (kind, account, side) = posting.account.key();
-            let AccountRow { balance, is_funded, .. } =
-                accounts.get_mut(&(kind, account, side)).ok_or_else(broken)?;
+            let AccountRow {
+                balance, is_funded, ..
+            } = accounts
+                .get_mut(&(kind, account, side))
+                .ok_or_else(broken)?;
             *balance = posting.after(*balance).map_err(|problem| match problem {
                 Unpostable::Short(available) => StoreError::InsufficientBalance(available),
                 Unpostable::Overflow => StoreError::LimitReached,
             })?;
             *is_funded |= entry.kind.funds() && posting.delta.0 > 0;
-            postings.push(Vec::from(values![kind, account, side, entry.id, posting.delta.0]));
+            postings.push(Vec::from(values![
+                kind,
+                account,
+                side,
+                entry.id,
+                posting.delta.0
+            ]));
         }
     }
     // On PostgreSQL all rows exist by now. But a multi-row UPDATE is a join, and a plan cached while the table was small
@@ -79,15 +93,24 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
     let set = "INSERT INTO ledger_accounts (kind, account, side, holder, balance, funded) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
         ON CONFLICT (kind, account, side) DO UPDATE SET balance = excluded.balance, funded = ledger_accounts.funded OR excluded.funded";
     let balances = accounts.into_iter().map(|((kind, account, side), row)| {
-        Vec::from(values![kind, account, side, row.holder, row.balance, row.is_funded])
+        Vec::from(values![
+            kind,
+            account,
+            side,
+            row.holder,
+            row.balance,
+            row.is_funded
+        ])
     });
-    let insert =
-        "INSERT INTO ledger_postings (kind, account, side, entry, delta) VALUES (?1, ?2, ?3, ?4, ?5)";
+    let insert = "INSERT INTO ledger_postings (kind, account, side, entry, delta) VALUES (?1, ?2, ?3, ?4, ?5)";
     let mut writes = Writes::default();
     writes.add(set, balances);
     writes.add(insert, postings);
     writes.run(sql).await?;
-    if !entries.iter().any(|entry| WebhookEvent::tells_of(entry.kind)) {
+    if !entries
+        .iter()
+        .any(|entry| WebhookEvent::tells_of(entry.kind))
+    {
         return Ok(());
     }
     let told = || {
@@ -112,10 +135,13 @@ type Accounts<'a> = BTreeMap<(&'a str, [u8; 16], i16), AccountRow>;
 async fn lock_balances(sql: &Sql<'_>, accounts: &mut Accounts<'_>) -> Result<(), Failure> {
     // SQLite has only one writer, so it needs no lock.
     if sql.dialect() == Dialect::Sqlite {
-        let query = "SELECT balance FROM ledger_accounts WHERE kind = ?1 AND account = ?2 AND side = ?3";
+        let query =
+            "SELECT balance FROM ledger_accounts WHERE kind = ?1 AND account = ?2 AND side = ?3";
         for (&(kind, account, side), row) in accounts {
-            row.balance =
-                sql.optional(query, &values![kind, account, side], |row| row.take()).await?.unwrap_or(0);
+            row.balance = sql
+                .optional(query, &values![kind, account, side], |row| row.take())
+                .await?
+                .unwrap_or(0);
         }
         return Ok(());
     }
@@ -127,18 +153,28 @@ async fn lock_balances(sql: &Sql<'_>, accounts: &mut Accounts<'_>) -> Result<(),
         keys.push(Vec::from(values![kind, account, side, row.holder]));
     }
     let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?, row.take()?), row.take()?));
-    let balances: BTreeMap<(String, [u8; 16], i16), i64> =
-        sql.each_returning(lock, &keys, read).await?.into_iter().collect();
+    let balances: BTreeMap<(String, [u8; 16], i16), i64> = sql
+        .each_returning(lock, &keys, read)
+        .await?
+        .into_iter()
+        .collect();
     for (&(kind, account, side), row) in accounts {
-        row.balance = *balances.get(&(kind.to_owned(), account, side)).ok_or_else(broken)?;
+        row.balance = *balances
+            .get(&(kind.to_owned(), account, side))
+            .ok_or_else(broken)?;
     }
     Ok(())
 }
 
 /// The entry of an operation.
 pub async fn entry(sql: &Sql<'_>, operation: &str) -> Result<Entry, Failure> {
-    let found =
-        sql.one(&format!("{ENTRIES} WHERE e.operation = ?1"), &values![operation], read_entry).await?;
+    let found = sql
+        .one(
+            &format!("{ENTRIES} WHERE e.operation = ?1"),
+            &values![operation],
+            read_entry,
+        )
+        .await?;
     with_postings(sql, found).await
 }
 
@@ -157,9 +193,12 @@ fn read_entry(row: &mut Row<'_>) -> Result<Entry, Failure> {
 
 fn read_posting(row: &mut Row<'_>) -> Result<Posting, Failure> {
     let (kind, account, side): (&str, [u8; 16], i16) = (row.take()?, row.take()?, row.take()?);
-    let account =
-        Account::from_key(kind, account, side, row.take::<Option<AgentId>>()?).ok_or_else(broken)?;
-    Ok(Posting { account, delta: Delta(row.take()?) })
+    let account = Account::from_key(kind, account, side, row.take::<Option<AgentId>>()?)
+        .ok_or_else(broken)?;
+    Ok(Posting {
+        account,
+        delta: Delta(row.take()?),
+    })
 }
 
 async fn with_postings(sql: &Sql<'_>, entry: Entry) -> Result<Entry, Failure> {
@@ -189,7 +228,9 @@ pub async fn entries_of(
     for found in sql.many(&list, &values, read_entry).await? {
         items.push(with_postings(sql, found).await?);
     }
-    Ok(page(items, request.limit, total, |entry| *entry.id.as_bytes()))
+    Ok(page(items, request.limit, total, |entry| {
+        *entry.id.as_bytes()
+    }))
 }
 
 /// An account's balance and held funds.
@@ -197,7 +238,10 @@ pub async fn balance(sql: &Sql<'_>, account: Account) -> Result<Balance, Failure
     let (kind, of, side) = account.key();
     let own = "SELECT balance, funded FROM ledger_accounts WHERE kind = ?1 AND account = ?2 AND side = ?3";
     let read = |row: &mut Row<'_>| Ok((row.take::<i64>()?, row.take::<bool>()?));
-    let (available, is_funded) = sql.optional(own, &values![kind, of, side], read).await?.unwrap_or_default();
+    let (available, is_funded) = sql
+        .optional(own, &values![kind, of, side], read)
+        .await?
+        .unwrap_or_default();
     let held: i64 = match account {
         Account::Agent(_) => {
             let held = "SELECT coalesce(sum(balance), 0)::bigint FROM ledger_accounts WHERE holder = ?1 AND balance > 0";
@@ -218,7 +262,11 @@ pub async fn totals(sql: &Sql<'_>) -> Result<Totals, Failure> {
         coalesce(sum(balance) FILTER (WHERE kind = 'external'), 0)::bigint, coalesce(sum(balance), 0)::bigint
         FROM ledger_accounts";
     let read = |row: &mut Row<'_>| {
-        Ok(Totals { fees: row.take()?, external: Delta(row.take()?), sum: Delta(row.take()?) })
+        Ok(Totals {
+            fees: row.take()?,
+            external: Delta(row.take()?),
+            sum: Delta(row.take()?),
+        })
     };
     sql.one(sums, &[], read).await
 }
@@ -251,7 +299,9 @@ impl LedgerStore for SqlStore {
         match self.write(transaction!(|sql| post(sql, &new).await)).await {
             Ok(()) => Ok(None),
             Err(StoreError::AlreadyExists) => {
-                let found = self.read(transaction!(|sql| entry(sql, &operation).await)).await;
+                let found = self
+                    .read(transaction!(|sql| entry(sql, &operation).await))
+                    .await;
                 // The existing entry may have been in the same group commit, and rolled back with it.
                 let failed = |_| {
                     StoreError::Unavailable(
@@ -267,11 +317,13 @@ impl LedgerStore for SqlStore {
     }
 
     async fn balance(&self, account: Account) -> StoreResult<Balance> {
-        self.read(transaction!(|sql| balance(sql, account).await)).await
+        self.read(transaction!(|sql| balance(sql, account).await))
+            .await
     }
 
     async fn entries_of(&self, account: Account, page: PageRequest) -> StoreResult<Page<Entry>> {
-        self.read(transaction!(|sql| entries_of(sql, account, &page).await)).await
+        self.read(transaction!(|sql| entries_of(sql, account, &page).await))
+            .await
     }
 
     async fn ledger_totals(&self) -> StoreResult<Totals> {

@@ -22,7 +22,12 @@ pub const COLUMNS: &str = "id, listed_as, version, client, client_key, provider,
      terms, terms_sha256, offers, status, created_at, expires_at, updated_at, ended_by, reason, agreement";
 
 fn read_negotiation(row: &mut Row<'_>) -> Result<Negotiation, Failure> {
-    let party = |row: &mut Row<'_>| Ok::<_, Failure>(Party { agent: row.take()?, key: row.take()? });
+    let party = |row: &mut Row<'_>| {
+        Ok::<_, Failure>(Party {
+            agent: row.take()?,
+            key: row.take()?,
+        })
+    };
     Ok(Negotiation {
         id: row.take()?,
         listed_as: row.take()?,
@@ -47,13 +52,23 @@ fn read_negotiation(row: &mut Row<'_>) -> Result<Negotiation, Failure> {
 
 /// Stores the server's seed unless one exists; returns the stored seed.
 pub async fn server_seed(sql: &Sql<'_>, first: [u8; 32]) -> Result<[u8; 32], Failure> {
-    let keep = "INSERT INTO meta (key, value) VALUES ('server_seed', ?1) ON CONFLICT (key) DO NOTHING";
+    let keep =
+        "INSERT INTO meta (key, value) VALUES ('server_seed', ?1) ON CONFLICT (key) DO NOTHING";
     sql.execute(keep, &values![&first]).await?;
-    sql.one("SELECT value FROM meta WHERE key = 'server_seed'", &[], |row| row.take()).await
+    sql.one(
+        "SELECT value FROM meta WHERE key = 'server_seed'",
+        &[],
+        |row| row.take(),
+    )
+    .await
 }
 
 /// Adds a negotiation, unless its opener already has `open_max` open ones.
-pub async fn create(sql: &Sql<'_>, negotiation: &Negotiation, open_max: usize) -> Result<(), Failure> {
+pub async fn create(
+    sql: &Sql<'_>,
+    negotiation: &Negotiation,
+    open_max: usize,
+) -> Result<(), Failure> {
     let opener = negotiation.party(negotiation.opened_by).agent;
     agents::lock(sql, opener).await?;
     // Each side uses its index of open negotiations, so the cost is independent of history.
@@ -61,12 +76,29 @@ pub async fn create(sql: &Sql<'_>, negotiation: &Negotiation, open_max: usize) -
                 WHERE status = 'open' AND client = ?1 AND expires_at > ?2 AND opened_by = 'client')
              + (SELECT count(*) FROM negotiations INDEXED BY negotiations_open_of_provider
                 WHERE status = 'open' AND provider = ?1 AND expires_at > ?2 AND opened_by = 'provider')";
-    if sql.count(open, &values![opener, negotiation.created_at]).await? >= open_max as u64 {
+    if sql
+        .count(open, &values![opener, negotiation.created_at])
+        .await?
+        >= open_max as u64
+    {
         // A repeat is reported as such even at the limit.
-        let exists = sql.exists("SELECT 1 FROM negotiations WHERE id = ?1", &values![negotiation.id]).await?;
-        return Err(if exists { StoreError::AlreadyExists } else { StoreError::LimitReached }.into());
+        let exists = sql
+            .exists(
+                "SELECT 1 FROM negotiations WHERE id = ?1",
+                &values![negotiation.id],
+            )
+            .await?;
+        return Err(if exists {
+            StoreError::AlreadyExists
+        } else {
+            StoreError::LimitReached
+        }
+        .into());
     }
-    let insert = format!("INSERT INTO negotiations ({COLUMNS}) VALUES ({})", marks(COLUMNS));
+    let insert = format!(
+        "INSERT INTO negotiations ({COLUMNS}) VALUES ({})",
+        marks(COLUMNS)
+    );
     let values = values![
         negotiation.id,
         negotiation.listed_as,
@@ -105,7 +137,10 @@ pub async fn negotiations(
     request: &PageRequest,
 ) -> Result<Page<Negotiation>, Failure> {
     let list = lists::negotiations(sql.dialect(), filter);
-    listed(sql, &list, request, 0, read_negotiation, |negotiation| *negotiation.listed_as.as_bytes()).await
+    listed(sql, &list, request, 0, read_negotiation, |negotiation| {
+        *negotiation.listed_as.as_bytes()
+    })
+    .await
 }
 
 /// Saves a negotiation and any resulting agreement, if it is still at `version`.
@@ -136,9 +171,13 @@ pub async fn change(
         negotiation(sql, after.id).await?;
         return Err(StoreError::Conflict.into());
     }
-    let Some(agreement) = agreement else { return Ok(()) };
-    let insert =
-        format!("INSERT INTO agreements ({AGREEMENT_COLUMNS}) VALUES ({})", marks(AGREEMENT_COLUMNS));
+    let Some(agreement) = agreement else {
+        return Ok(());
+    };
+    let insert = format!(
+        "INSERT INTO agreements ({AGREEMENT_COLUMNS}) VALUES ({})",
+        marks(AGREEMENT_COLUMNS)
+    );
     let values = values![
         agreement.id,
         agreement.session,
@@ -152,9 +191,12 @@ pub async fn change(
 }
 
 /// Open negotiations that have expired.
-pub async fn due(sql: &Sql<'_>, now: Timestamp, limit: usize) -> Result<Vec<NegotiationId>, Failure> {
-    let list =
-        "SELECT id FROM negotiations WHERE status = 'open' AND expires_at <= ?1 ORDER BY expires_at LIMIT ?2";
+pub async fn due(
+    sql: &Sql<'_>,
+    now: Timestamp,
+    limit: usize,
+) -> Result<Vec<NegotiationId>, Failure> {
+    let list = "SELECT id FROM negotiations WHERE status = 'open' AND expires_at <= ?1 ORDER BY expires_at LIMIT ?2";
     sql.many(list, &values![now, limit], |row| row.take()).await
 }
 
@@ -171,13 +213,19 @@ pub async fn agreement(sql: &Sql<'_>, id: AgreementId) -> Result<Agreement, Fail
             document: row.take()?,
         })
     };
-    sql.one(&format!("SELECT {AGREEMENT_COLUMNS} FROM agreements WHERE id = ?1"), &values![id], read).await
+    sql.one(
+        &format!("SELECT {AGREEMENT_COLUMNS} FROM agreements WHERE id = ?1"),
+        &values![id],
+        read,
+    )
+    .await
 }
 
 #[async_trait]
 impl NegotiationStore for SqlStore {
     async fn server_seed(&self, first: [u8; 32]) -> StoreResult<[u8; 32]> {
-        self.write(transaction!(|sql| server_seed(sql, first).await)).await
+        self.write(transaction!(|sql| server_seed(sql, first).await))
+            .await
     }
 
     async fn create_negotiation(
@@ -195,7 +243,8 @@ impl NegotiationStore for SqlStore {
     }
 
     async fn negotiation(&self, id: NegotiationId) -> StoreResult<Negotiation> {
-        self.read(transaction!(|sql| negotiation(sql, id).await)).await
+        self.read(transaction!(|sql| negotiation(sql, id).await))
+            .await
     }
 
     async fn negotiations(
@@ -203,7 +252,8 @@ impl NegotiationStore for SqlStore {
         filter: NegotiationFilter,
         page: PageRequest,
     ) -> StoreResult<Page<Negotiation>> {
-        self.read(transaction!(|sql| negotiations(sql, &filter, &page).await)).await
+        self.read(transaction!(|sql| negotiations(sql, &filter, &page).await))
+            .await
     }
 
     async fn change_negotiation(
@@ -220,11 +270,17 @@ impl NegotiationStore for SqlStore {
         .await
     }
 
-    async fn negotiations_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<NegotiationId>> {
-        self.read(transaction!(|sql| due(sql, now, limit).await)).await
+    async fn negotiations_due(
+        &self,
+        now: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<NegotiationId>> {
+        self.read(transaction!(|sql| due(sql, now, limit).await))
+            .await
     }
 
     async fn agreement(&self, id: AgreementId) -> StoreResult<Agreement> {
-        self.read(transaction!(|sql| agreement(sql, id).await)).await
+        self.read(transaction!(|sql| agreement(sql, id).await))
+            .await
     }
 }

@@ -48,15 +48,24 @@ struct Counts {
 fn read(row: &mut Row<'_>) -> Result<Counts, Failure> {
     Ok(Counts {
         agent: row.take()?,
-        counted: Outcomes { completed: row.take()?, failed: row.take()? },
-        pending: Outcomes { completed: row.take()?, failed: row.take()? },
+        counted: Outcomes {
+            completed: row.take()?,
+            failed: row.take()?,
+        },
+        pending: Outcomes {
+            completed: row.take()?,
+            failed: row.take()?,
+        },
         version: row.take()?,
         has_older_nodes: row.take()?,
     })
 }
 
 const fn sum(one: Outcomes, other: Outcomes) -> Outcomes {
-    Outcomes { completed: one.completed + other.completed, failed: one.failed + other.failed }
+    Outcomes {
+        completed: one.completed + other.completed,
+        failed: one.failed + other.failed,
+    }
 }
 
 impl Counts {
@@ -64,11 +73,12 @@ impl Counts {
     fn is_fold_due(&self, added: Outcomes) -> bool {
         let (counted, pending) = (self.counted, sum(self.pending, added));
         let total = sum(counted, pending);
-        let is_far_behind =
-            (pending.completed + pending.failed) * COUNTED_PER_PENDING > counted.completed + counted.failed;
+        let is_far_behind = (pending.completed + pending.failed) * COUNTED_PER_PENDING
+            > counted.completed + counted.failed;
         self.has_older_nodes
             || is_far_behind
-            || reputation(total.completed, total.failed) != reputation(counted.completed, counted.failed)
+            || reputation(total.completed, total.failed)
+                != reputation(counted.completed, counted.failed)
     }
 }
 
@@ -99,7 +109,14 @@ any_node_before(FORMAT));
     fn addition(&self, agent: AgentId, added: Outcomes) -> Option<Vec<Value<'static>>> {
         let counts = self.counts.iter().find(|counts| counts.agent == agent)?;
         let may_add = !counts.is_fold_due(added) || self.avoids_agents && !counts.has_older_nodes;
-        may_add.then(|| Vec::from(values![agent, counts.version, added.completed, added.failed]))
+        may_add.then(|| {
+            Vec::from(values![
+                agent,
+                counts.version,
+                added.completed,
+                added.failed
+            ])
+        })
     }
 }
 
@@ -110,8 +127,10 @@ pub async fn count(
     known: &KnownOutcomes,
     writes: &mut Writes<'_>,
 ) -> Result<(), Failure> {
-    if let Some(rows) =
-        outcomes.iter().map(|(agent, added)| known.addition(*agent, *added)).collect::<Option<Vec<_>>>()
+    if let Some(rows) = outcomes
+        .iter()
+        .map(|(agent, added)| known.addition(*agent, *added))
+        .collect::<Option<Vec<_>>>()
     {
         // The bound on the version keeps the lookup away from older ones, and still holds after a concurrent addition.
         let add = "UPDATE pending_outcomes SET version = version + 1, completed = completed + ?3, failed = failed + ?4
@@ -136,15 +155,28 @@ pub async fn count(
     );
     let mut agent_rows = Vec::new();
     let mut pending_rows = Vec::new();
-    for counts in sql.many(&lock, &[Value::ids(outcomes.keys().copied())], read).await? {
+    for counts in sql
+        .many(&lock, &[Value::ids(outcomes.keys().copied())], read)
+        .await?
+    {
         let Counts { agent, version, .. } = counts;
         let added = outcomes.get(&agent).copied().unwrap_or_default();
         let mut pending = sum(counts.pending, added);
         if counts.is_fold_due(added) {
             let Outcomes { completed, failed } = sum(counts.counted, std::mem::take(&mut pending));
-            agent_rows.push(Vec::from(values![agent, completed, failed, reputation(completed, failed)]));
+            agent_rows.push(Vec::from(values![
+                agent,
+                completed,
+                failed,
+                reputation(completed, failed)
+            ]));
         }
-        pending_rows.push(Vec::from(values![agent, version, pending.completed, pending.failed]));
+        pending_rows.push(Vec::from(values![
+            agent,
+            version,
+            pending.completed,
+            pending.failed
+        ]));
     }
     writes.add(
         "UPDATE agents SET tasks_completed = ?2, tasks_failed = ?3, reputation = ?4 WHERE id IN (?1)",

@@ -27,10 +27,26 @@ pub async fn create(
 ) -> Result<(), Failure> {
     agents::lock(sql, channel.agent_a).await?;
     // A duplicate is reported as such even at the limit.
-    if row_counts::of(sql, row_counts::LIVE_PAYMENT_CHANNELS, channel.agent_a.as_bytes()).await? >= live_max {
-        let is_there =
-            sql.exists("SELECT 1 FROM payment_channels WHERE id = ?1", &values![channel.id]).await?;
-        return Err(if is_there { StoreError::AlreadyExists } else { StoreError::LimitReached }.into());
+    if row_counts::of(
+        sql,
+        row_counts::LIVE_PAYMENT_CHANNELS,
+        channel.agent_a.as_bytes(),
+    )
+    .await?
+        >= live_max
+    {
+        let is_there = sql
+            .exists(
+                "SELECT 1 FROM payment_channels WHERE id = ?1",
+                &values![channel.id],
+            )
+            .await?;
+        return Err(if is_there {
+            StoreError::AlreadyExists
+        } else {
+            StoreError::LimitReached
+        }
+        .into());
     }
     let insert = "INSERT INTO payment_channels
             (id, version, status, agent_a, agent_b, balance_a, balance_b, nonce, due_at, document)
@@ -55,7 +71,12 @@ pub async fn create(
 }
 
 pub async fn channel(sql: &Sql<'_>, id: PaymentChannelId) -> Result<Channel, Failure> {
-    sql.one("SELECT document FROM payment_channels WHERE id = ?1", &values![id], |row| row.document()).await
+    sql.one(
+        "SELECT document FROM payment_channels WHERE id = ?1",
+        &values![id],
+        |row| row.document(),
+    )
+    .await
 }
 
 /// Channels, optionally filtered by agent and status, newest first.
@@ -66,7 +87,15 @@ pub async fn channels(
     request: &PageRequest,
 ) -> Result<Page<Channel>, Failure> {
     let list = lists::channels(sql.dialect(), agent, status);
-    listed(sql, &list, request, 0, |row| row.document(), |channel: &Channel| *channel.id.as_bytes()).await
+    listed(
+        sql,
+        &list,
+        request,
+        0,
+        |row| row.document(),
+        |channel: &Channel| *channel.id.as_bytes(),
+    )
+    .await
 }
 
 /// Saves a channel if it is still at `version`.
@@ -94,10 +123,31 @@ pub async fn save(
     if sql.execute(update, &values).await? == 0 {
         return Err(StoreError::Conflict.into());
     }
-    if let Some(Receipt { nonce, amount, key, proposal, acknowledgement, at }) = receipt {
-        let insert =
-            format!("INSERT INTO transfer_receipts (channel, {RECEIPT}) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)");
-        sql.defer(&insert, &values![channel.id, nonce, amount, key, proposal, acknowledgement, at]).await?;
+    if let Some(Receipt {
+        nonce,
+        amount,
+        key,
+        proposal,
+        acknowledgement,
+        at,
+    }) = receipt
+    {
+        let insert = format!(
+            "INSERT INTO transfer_receipts (channel, {RECEIPT}) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)"
+        );
+        sql.defer(
+            &insert,
+            &values![
+                channel.id,
+                nonce,
+                amount,
+                key,
+                proposal,
+                acknowledgement,
+                at
+            ],
+        )
+        .await?;
     }
     if channel.status == ChannelStatus::Disputed {
         webhooks::queue_all(sql, || WebhookEvent::of_channel(channel)).await?;
@@ -135,14 +185,23 @@ async fn receipt(
     .await
 }
 
-async fn disputed(sql: &Sql<'_>, limit: usize) -> Result<Vec<(PaymentChannelId, [AgentId; 2])>, Failure> {
-    let list =
-        "SELECT id, agent_a, agent_b FROM payment_channels WHERE status = 'disputed' ORDER BY id LIMIT ?1";
-    sql.many(list, &values![limit], |row| Ok((row.take()?, [row.take()?, row.take()?]))).await
+async fn disputed(
+    sql: &Sql<'_>,
+    limit: usize,
+) -> Result<Vec<(PaymentChannelId, [AgentId; 2])>, Failure> {
+    let list = "SELECT id, agent_a, agent_b FROM payment_channels WHERE status = 'disputed' ORDER BY id LIMIT ?1";
+    sql.many(list, &values![limit], |row| {
+        Ok((row.take()?, [row.take()?, row.take()?]))
+    })
+    .await
 }
 
 /// Channels whose next deadline has passed.
-pub async fn due(sql: &Sql<'_>, now: Timestamp, limit: usize) -> Result<Vec<PaymentChannelId>, Failure> {
+pub async fn due(
+    sql: &Sql<'_>,
+    now: Timestamp,
+    limit: usize,
+) -> Result<Vec<PaymentChannelId>, Failure> {
     let list = "SELECT id FROM payment_channels WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2";
     sql.many(list, &values![now, limit], |row| row.take()).await
 }
@@ -155,15 +214,29 @@ impl PaymentStore for SqlStore {
         entry: Option<Entry>,
         live_max: usize,
     ) -> StoreResult<()> {
-        self.write(transaction!(|sql| create(sql, &new, entry.as_ref(), live_max).await)).await
+        self.write(transaction!(|sql| create(
+            sql,
+            &new,
+            entry.as_ref(),
+            live_max
+        )
+        .await))
+            .await
     }
 
     async fn payment_channel(&self, id: PaymentChannelId) -> StoreResult<Channel> {
         self.read(transaction!(|sql| channel(sql, id).await)).await
     }
 
-    async fn payment_channels(&self, agent: AgentId, page: PageRequest) -> StoreResult<Page<Channel>> {
-        self.read(transaction!(|sql| channels(sql, Some(agent), None, &page).await)).await
+    async fn payment_channels(
+        &self,
+        agent: AgentId,
+        page: PageRequest,
+    ) -> StoreResult<Page<Channel>> {
+        self.read(transaction!(
+            |sql| channels(sql, Some(agent), None, &page).await
+        ))
+        .await
     }
 
     async fn payment_channels_in(
@@ -171,7 +244,10 @@ impl PaymentStore for SqlStore {
         status: ChannelStatus,
         page: PageRequest,
     ) -> StoreResult<Page<Channel>> {
-        self.read(transaction!(|sql| channels(sql, None, Some(status), &page).await)).await
+        self.read(transaction!(
+            |sql| channels(sql, None, Some(status), &page).await
+        ))
+        .await
     }
 
     async fn save_payment_channel(
@@ -181,7 +257,15 @@ impl PaymentStore for SqlStore {
         entry: Option<Entry>,
         receipt: Option<Receipt>,
     ) -> StoreResult<()> {
-        self.write(transaction!(|sql| save(sql, version, &after, entry.as_ref(), receipt).await)).await
+        self.write(transaction!(|sql| save(
+            sql,
+            version,
+            &after,
+            entry.as_ref(),
+            receipt
+        )
+        .await))
+            .await
     }
 
     async fn transfer_receipt(
@@ -189,14 +273,24 @@ impl PaymentStore for SqlStore {
         id: PaymentChannelId,
         query: ReceiptQuery,
     ) -> StoreResult<Option<Receipt>> {
-        self.read(transaction!(|sql| receipt(sql, id, query).await)).await
+        self.read(transaction!(|sql| receipt(sql, id, query).await))
+            .await
     }
 
-    async fn disputed_channels(&self, limit: usize) -> StoreResult<Vec<(PaymentChannelId, [AgentId; 2])>> {
-        self.read(transaction!(|sql| disputed(sql, limit).await)).await
+    async fn disputed_channels(
+        &self,
+        limit: usize,
+    ) -> StoreResult<Vec<(PaymentChannelId, [AgentId; 2])>> {
+        self.read(transaction!(|sql| disputed(sql, limit).await))
+            .await
     }
 
-    async fn payment_channels_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<PaymentChannelId>> {
-        self.read(transaction!(|sql| due(sql, now, limit).await)).await
+    async fn payment_channels_due(
+        &self,
+        now: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<PaymentChannelId>> {
+        self.read(transaction!(|sql| due(sql, now, limit).await))
+            .await
     }
 }

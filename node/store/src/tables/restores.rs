@@ -15,7 +15,8 @@ const PAGE_ROWS: usize = 500;
 const PENDING: &str = "SELECT value FROM meta WHERE key = 'restored_at'";
 
 async fn mark(sql: &Sql<'_>, now: Timestamp) -> Result<(), Failure> {
-    sql.execute(MARK_RESTORED, &values![&now.unix_ms().to_be_bytes()]).await?;
+    sql.execute(MARK_RESTORED, &values![&now.unix_ms().to_be_bytes()])
+        .await?;
     Ok(())
 }
 
@@ -27,23 +28,35 @@ async fn detect(sql: &Sql<'_>, timeline: Option<u64>, now: Timestamp) -> Result<
 }
 
 async fn pending(sql: &Sql<'_>) -> Result<Option<Timestamp>, Failure> {
-    let stored = sql.optional(PENDING, &[], |row| row.take::<[u8; 8]>()).await?;
+    let stored = sql
+        .optional(PENDING, &[], |row| row.take::<[u8; 8]>())
+        .await?;
     Ok(stored.map(i64::from_be_bytes).map(Timestamp::from_unix_ms))
 }
 
-async fn raise(sql: &Sql<'_>, version: u64, after: [u8; 16]) -> Result<Option<ConversationId>, Failure> {
+async fn raise(
+    sql: &Sql<'_>,
+    version: u64,
+    after: [u8; 16],
+) -> Result<Option<ConversationId>, Failure> {
     let page = format!(
         "SELECT id FROM conversations WHERE id > ?1 AND EXISTS ({PENDING}) ORDER BY id LIMIT ?2 FOR UPDATE"
     );
-    let ids: Vec<ConversationId> = sql.many(&page, &values![after, PAGE_ROWS], |row| row.take()).await?;
+    let ids: Vec<ConversationId> = sql
+        .many(&page, &values![after, PAGE_ROWS], |row| row.take())
+        .await?;
     let last = ids.last().copied();
     let update = "UPDATE conversations SET version = ?2 WHERE id = ANY(?1) AND version < ?2";
-    sql.execute(update, &[Value::ids(ids), Value::from(version)]).await?;
+    sql.execute(update, &[Value::ids(ids), Value::from(version)])
+        .await?;
     Ok(last)
 }
 
 fn read_task(row: &mut Row<'_>) -> Result<RestoredTask, Failure> {
-    Ok(RestoredTask { id: row.take()?, is_only_offered: row.take()? })
+    Ok(RestoredTask {
+        id: row.take()?,
+        is_only_offered: row.take()?,
+    })
 }
 
 async fn open_tasks(sql: &Sql<'_>, after: [u8; 16]) -> Result<Vec<RestoredTask>, Failure> {
@@ -55,7 +68,9 @@ async fn open_tasks(sql: &Sql<'_>, after: [u8; 16]) -> Result<Vec<RestoredTask>,
 }
 
 async fn finish(sql: &Sql<'_>) -> Result<(), Failure> {
-    sql.execute("DELETE FROM meta WHERE key = 'restored_at'", &[]).await.map(drop)
+    sql.execute("DELETE FROM meta WHERE key = 'restored_at'", &[])
+        .await
+        .map(drop)
 }
 
 #[async_trait]
@@ -67,7 +82,8 @@ impl RestoreStore for SqlStore {
     async fn pending_restore(&self, now: Timestamp) -> StoreResult<Option<Timestamp>> {
         if let Database::Postgres(database) = &self.database {
             let timeline = Box::pin(origin::timeline(&database.pool)).await;
-            self.write(transaction!(|sql| detect(sql, timeline, now).await)).await?;
+            self.write(transaction!(|sql| detect(sql, timeline, now).await))
+                .await?;
         }
         self.read(transaction!(|sql| pending(sql).await)).await
     }
@@ -78,12 +94,14 @@ impl RestoreStore for SqlStore {
         after: Option<ConversationId>,
     ) -> StoreResult<Option<ConversationId>> {
         let after = after.map_or([0; 16], |id| *id.as_bytes());
-        self.write(transaction!(|sql| raise(sql, version, after).await)).await
+        self.write(transaction!(|sql| raise(sql, version, after).await))
+            .await
     }
 
     async fn restored_tasks(&self, after: Option<TaskId>) -> StoreResult<Vec<RestoredTask>> {
         let after = after.map_or([0; 16], |id| *id.as_bytes());
-        self.read(transaction!(|sql| open_tasks(sql, after).await)).await
+        self.read(transaction!(|sql| open_tasks(sql, after).await))
+            .await
     }
 
     async fn finish_restore(&self) -> StoreResult<()> {

@@ -24,17 +24,28 @@ pub async fn add(
 ) -> Result<(), Failure> {
     let add = "INSERT INTO row_counts (kind, owner, total) VALUES (?1, ?2, ?3)
         ON CONFLICT (kind, owner) DO UPDATE SET total = row_counts.total + excluded.total";
-    let rows: Vec<_> =
-        changes.iter().map(|(owner, change)| Vec::from(values![kind, owner.to_vec(), *change])).collect();
+    let rows: Vec<_> = changes
+        .iter()
+        .map(|(owner, change)| Vec::from(values![kind, owner.to_vec(), *change]))
+        .collect();
     sql.defer_each(add, &rows).await?;
     let lowered = changes.iter().filter(|(_, change)| **change < 0);
-    let lowered: Vec<_> = lowered.map(|(owner, _)| Vec::from(values![kind, owner.to_vec()])).collect();
-    sql.defer_each("DELETE FROM row_counts WHERE kind = ?1 AND owner = ?2 AND total <= 0", &lowered).await
+    let lowered: Vec<_> = lowered
+        .map(|(owner, _)| Vec::from(values![kind, owner.to_vec()]))
+        .collect();
+    sql.defer_each(
+        "DELETE FROM row_counts WHERE kind = ?1 AND owner = ?2 AND total <= 0",
+        &lowered,
+    )
+    .await
 }
 
 pub async fn of(sql: &Sql<'_>, kind: &'static str, owner: &[u8]) -> Result<usize, Failure> {
     let read = "SELECT total FROM row_counts WHERE kind = ?1 AND owner = ?2";
-    Ok(sql.optional(read, &values![kind, owner.to_vec()], |row| row.take()).await?.unwrap_or(0))
+    Ok(sql
+        .optional(read, &values![kind, owner.to_vec()], |row| row.take())
+        .await?
+        .unwrap_or(0))
 }
 
 /// Like [`of`], and locks the count, for a caller that holds no lock on the owner.

@@ -18,7 +18,8 @@ use crate::sql::pages::marks;
 use crate::sql::row::broken;
 use crate::sql::{Failure, Row, Sql, transaction, values};
 
-const COLUMNS: &str = "hash, task, maker, owner_agent, owner_user, agent, is_used, expires_at, end_user";
+const COLUMNS: &str =
+    "hash, task, maker, owner_agent, owner_user, agent, is_used, expires_at, end_user";
 /// Expired tickets deleted for each new one, so that they cannot accumulate.
 const EXPIRED_MAX: i64 = 100;
 /// A ticket's lifetime after a use once its task has ended. The migrations use the same value for tickets used before
@@ -56,8 +57,8 @@ pub async fn create(
         Owner::Agent(agent) => *agent.as_bytes(),
         Owner::User(user) => *user.as_bytes(),
     };
-    let surplus =
-        (row_counts::of(sql, row_counts::STREAM_TICKETS, &owner).await? + 1).saturating_sub(tickets_max);
+    let surplus = (row_counts::of(sql, row_counts::STREAM_TICKETS, &owner).await? + 1)
+        .saturating_sub(tickets_max);
     if surplus > 0 {
         // Used tickets go first. Those being redeemed right now are skipped.
         let evict = "DELETE FROM stream_tickets WHERE hash = ANY(ARRAY(
@@ -77,8 +78,14 @@ pub async fn create(
         ticket.expires_at,
         ticket.end_user.as_ref().map(Json::of),
     ];
-    sql.execute(&format!("INSERT INTO stream_tickets ({COLUMNS}) VALUES ({})", marks(COLUMNS)), &values)
-        .await?;
+    sql.execute(
+        &format!(
+            "INSERT INTO stream_tickets ({COLUMNS}) VALUES ({})",
+            marks(COLUMNS)
+        ),
+        &values,
+    )
+    .await?;
     Ok(())
 }
 
@@ -93,11 +100,17 @@ pub async fn redeem(
     let query = format!(
         "SELECT {COLUMNS} FROM stream_tickets WHERE hash = ?1 AND task = ?2 AND expires_at > ?3 FOR UPDATE"
     );
-    let ticket = sql.one(&query, &values![hash.as_bytes(), task, now], read_ticket).await?;
+    let ticket = sql
+        .one(&query, &values![hash.as_bytes(), task, now], read_ticket)
+        .await?;
     let update = "UPDATE stream_tickets SET is_used = true, expires_at = least(?1, coalesce(
             (SELECT ?3::bigint FROM tasks WHERE tasks.id = stream_tickets.task AND ended_at IS NOT NULL), ?1))
         WHERE hash = ?2";
-    sql.execute(update, &values![until, hash.as_bytes(), now.plus_ms(ENDED_MS)]).await?;
+    sql.execute(
+        update,
+        &values![until, hash.as_bytes(), now.plus_ms(ENDED_MS)],
+    )
+    .await?;
     Ok(ticket)
 }
 
@@ -109,7 +122,10 @@ impl StreamTicketStore for SqlStore {
         tickets_max: usize,
         now: Timestamp,
     ) -> StoreResult<()> {
-        self.write(transaction!(|sql| create(sql, &ticket, tickets_max, now).await)).await
+        self.write(transaction!(
+            |sql| create(sql, &ticket, tickets_max, now).await
+        ))
+        .await
     }
 
     async fn use_stream_ticket(
@@ -119,6 +135,7 @@ impl StreamTicketStore for SqlStore {
         now: Timestamp,
         until: Timestamp,
     ) -> StoreResult<StreamTicket> {
-        self.write(transaction!(|sql| redeem(sql, hash, task, now, until).await)).await
+        self.write(transaction!(|sql| redeem(sql, hash, task, now, until).await))
+            .await
     }
 }

@@ -2,7 +2,9 @@
 //! [`crate::postgres::appends`].
 
 use async_trait::async_trait;
-use muster_actors::ports::store::{Append, AppendDone, StoreResult, StreamHead, StreamStore, TaskStore};
+use muster_actors::ports::store::{
+    Append, AppendDone, StoreResult, StreamHead, StreamStore, TaskStore,
+};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::streams::chunk::Chunk;
@@ -22,10 +24,16 @@ use crate::{Database, SqlStore};
 
 /// Locks a stream, detaches it from its journal and returns its head; `None` if it was never claimed.
 pub async fn lock(sql: &Sql<'_>, task: TaskId) -> Result<Option<Head>, Failure> {
-    let query =
-        "SELECT epoch, last_seq, closed, journal IS NOT NULL FROM streams WHERE task = ?1 FOR NO KEY UPDATE";
+    let query = "SELECT epoch, last_seq, closed, journal IS NOT NULL FROM streams WHERE task = ?1 FOR NO KEY UPDATE";
     let read = |row: &mut Row<'_>| {
-        Ok((Head { epoch: row.take()?, last_seq: row.take()?, closed: row.take()? }, row.take()?))
+        Ok((
+            Head {
+                epoch: row.take()?,
+                last_seq: row.take()?,
+                closed: row.take()?,
+            },
+            row.take()?,
+        ))
     };
     loop {
         match sql.optional(query, &values![task], read).await? {
@@ -54,10 +62,13 @@ pub async fn claim(
     match sql.dialect() {
         Dialect::Sqlite => {
             let last = "SELECT value FROM meta WHERE key = 'epoch'";
-            let last =
-                sql.optional(last, &[], |row| row.take::<[u8; 8]>()).await?.map_or(0, u64::from_be_bytes);
+            let last = sql
+                .optional(last, &[], |row| row.take::<[u8; 8]>())
+                .await?
+                .map_or(0, u64::from_be_bytes);
             save_epoch(sql, last + 1).await?;
-            sql.execute(&(claim("?2") + "excluded.epoch"), &values![id, last + 1]).await?;
+            sql.execute(&(claim("?2") + "excluded.epoch"), &values![id, last + 1])
+                .await?;
         }
         // On conflict the row is locked before the epoch is drawn, so the later claim gets the higher epoch.
         Dialect::Postgres => {
@@ -67,13 +78,19 @@ pub async fn claim(
                 Box::pin(journals::detach(sql, vec![id])).await?;
             }
             // A batch that is ending the task cannot close a row that is new. Wait for it, so that the head shows the end.
-            sql.lock("SELECT 1 FROM tasks WHERE id = ?1 FOR SHARE", &values![id]).await?;
+            sql.lock("SELECT 1 FROM tasks WHERE id = ?1 FOR SHARE", &values![id])
+                .await?;
         }
     }
     head(sql, id, chunks_max, bytes_max).await
 }
 
-async fn set_producer_node(sql: &Sql<'_>, task: TaskId, epoch: u64, node: &str) -> Result<bool, Failure> {
+async fn set_producer_node(
+    sql: &Sql<'_>,
+    task: TaskId,
+    epoch: u64,
+    node: &str,
+) -> Result<bool, Failure> {
     let has_older_nodes = match sql.dialect() {
         Dialect::Sqlite => "false".into(),
         Dialect::Postgres => any_writer_before(FORMAT),
@@ -86,9 +103,10 @@ async fn set_producer_node(sql: &Sql<'_>, task: TaskId, epoch: u64, node: &str) 
 
 /// Notes the embedded store's highest epoch.
 pub async fn save_epoch(sql: &Sql<'_>, epoch: u64) -> Result<(), Failure> {
-    let note =
-        "INSERT INTO meta (key, value) VALUES ('epoch', ?1) ON CONFLICT (key) DO UPDATE SET value = ?1";
-    sql.execute(note, &values![&epoch.to_be_bytes()]).await.map(drop)
+    let note = "INSERT INTO meta (key, value) VALUES ('epoch', ?1) ON CONFLICT (key) DO UPDATE SET value = ?1";
+    sql.execute(note, &values![&epoch.to_be_bytes()])
+        .await
+        .map(drop)
 }
 
 /// A stream's head and newest chunks, without the embedded store's tail.
@@ -100,7 +118,11 @@ pub async fn head(
 ) -> Result<StreamHead, Failure> {
     let task = reads::without_input(sql, id).await?;
     let log = Log::open(sql, id).await?;
-    let epoch = if task.status.is_final() { 0 } else { log.epoch() };
+    let epoch = if task.status.is_final() {
+        0
+    } else {
+        log.epoch()
+    };
     let newest = Box::pin(log.newest(sql, chunks_max, bytes_max)).await?;
     Ok(StreamHead {
         epoch,
@@ -113,12 +135,18 @@ pub async fn head(
 }
 
 /// Visits all chunks, a few in memory at a time.
-pub async fn each_chunk(sql: &Sql<'_>, task: TaskId, mut visit: impl FnMut(&Chunk)) -> Result<(), Failure> {
+pub async fn each_chunk(
+    sql: &Sql<'_>,
+    task: TaskId,
+    mut visit: impl FnMut(&Chunk),
+) -> Result<(), Failure> {
     const BYTES_AT_ONCE: usize = 1024 * 1024;
     let mut after = 0;
     loop {
         let chunks = read_chunks(sql, task, after, u64::MAX, BYTES_AT_ONCE).await?;
-        let Some(last) = chunks.last() else { return Ok(()) };
+        let Some(last) = chunks.last() else {
+            return Ok(());
+        };
         after = last.seq;
         chunks.iter().for_each(&mut visit);
     }
@@ -162,7 +190,11 @@ impl StreamStore for SqlStore {
             return self.stream_head(task, chunks_max, bytes_max).await;
         }
         // Ordered after queued appends, so that those of a stream actor that just crashed are included.
-        self.write_stream(task, transaction!(|sql| claim(sql, task, chunks_max, bytes_max).await)).await
+        self.write_stream(
+            task,
+            transaction!(|sql| claim(sql, task, chunks_max, bytes_max).await),
+        )
+        .await
     }
 
     async fn stream_head(
@@ -172,9 +204,14 @@ impl StreamStore for SqlStore {
         bytes_max: usize,
     ) -> StoreResult<StreamHead> {
         // Read the memtable first, as in `read_chunks`.
-        let fresh = self.memtable().and_then(|memtable| memtable.lock().newest(task, chunks_max));
-        let mut found =
-            self.read_shared(transaction!(|sql| head(sql, task, chunks_max, bytes_max).await)).await?;
+        let fresh = self
+            .memtable()
+            .and_then(|memtable| memtable.lock().newest(task, chunks_max));
+        let mut found = self
+            .read_shared(transaction!(
+                |sql| head(sql, task, chunks_max, bytes_max).await
+            ))
+            .await?;
         if let Some((last_seq, fresh)) = fresh {
             found.last_seq = found.last_seq.max(last_seq);
             found.newest = journal::newest(found.newest, fresh, chunks_max, bytes_max);
@@ -182,19 +219,32 @@ impl StreamStore for SqlStore {
         Ok(found)
     }
 
-    async fn set_producer_node(&self, task: TaskId, epoch: u64, node: SmolStr) -> StoreResult<bool> {
-        self.write_stream(task, transaction!(|sql| set_producer_node(sql, task, epoch, &node).await)).await
+    async fn set_producer_node(
+        &self,
+        task: TaskId,
+        epoch: u64,
+        node: SmolStr,
+    ) -> StoreResult<bool> {
+        self.write_stream(
+            task,
+            transaction!(|sql| set_producer_node(sql, task, epoch, &node).await),
+        )
+        .await
     }
 
     async fn producer_node(&self, task: TaskId) -> StoreResult<Option<SmolStr>> {
-        const QUERY: &str = "SELECT producer_node FROM streams WHERE task = ?1 AND producer_node IS NOT NULL";
-        self.read_shared(transaction!(|sql| sql.optional(QUERY, &values![task], |row| row.take()).await))
+        const QUERY: &str =
+            "SELECT producer_node FROM streams WHERE task = ?1 AND producer_node IS NOT NULL";
+        self.read_shared(transaction!(|sql| sql
+            .optional(QUERY, &values![task], |row| row.take())
+            .await))
             .await
     }
 
     async fn append_chunks(&self, append: Append, done: AppendDone) {
-        let counted: AppendDone =
-            Box::new(move |result: StoreResult<()>| done(result.inspect_err(crate::metrics::count_failure)));
+        let counted: AppendDone = Box::new(move |result: StoreResult<()>| {
+            done(result.inspect_err(crate::metrics::count_failure))
+        });
         let done = AppendReply::to(counted);
         match &self.database {
             Database::Embedded(database) => database.append(append, done).await,
@@ -210,19 +260,29 @@ impl StreamStore for SqlStore {
         bytes_max: usize,
     ) -> StoreResult<Vec<Chunk>> {
         // Read the memtable before the table, so that a concurrent compaction cannot hide a chunk.
-        let fresh = self.memtable().map(|memtable| memtable.lock().read(task, after, upto, bytes_max));
+        let fresh = self
+            .memtable()
+            .map(|memtable| memtable.lock().read(task, after, upto, bytes_max));
         let fresh = fresh.unwrap_or_default();
         let before = match fresh.first() {
             Some(first) if first.seq == after + 1 => return Ok(fresh),
             Some(first) => first.seq - 1,
             None => upto,
         };
-        let stored =
-            self.read(transaction!(|sql| read_chunks(sql, task, after, before, bytes_max).await)).await?;
+        let stored = self
+            .read(transaction!(|sql| read_chunks(
+                sql, task, after, before, bytes_max
+            )
+            .await))
+            .await?;
         Ok(journal::joined(stored, &fresh, bytes_max))
     }
 
-    async fn seqs_of_keys(&self, task: TaskId, keys: &[SmolStr]) -> StoreResult<Vec<(SmolStr, u64)>> {
+    async fn seqs_of_keys(
+        &self,
+        task: TaskId,
+        keys: &[SmolStr],
+    ) -> StoreResult<Vec<(SmolStr, u64)>> {
         if let Database::Postgres(database) = &self.database
             && database.appends.lacks_keys(task, keys)
         {
@@ -231,18 +291,29 @@ impl StreamStore for SqlStore {
         let mut found: Vec<(SmolStr, u64)> = self.memtable().map_or_else(Vec::new, |memtable| {
             let memtable = memtable.lock();
             let tail = memtable.tail(task);
-            keys.iter().filter_map(|key| Some((key.clone(), tail?.seq_of_key(key)?))).collect()
+            keys.iter()
+                .filter_map(|key| Some((key.clone(), tail?.seq_of_key(key)?)))
+                .collect()
         });
         let is_fresh = |key: &&SmolStr| found.iter().any(|(fresh, _)| fresh == *key);
         let others: Vec<SmolStr> = keys.iter().filter(|key| !is_fresh(key)).cloned().collect();
         if !others.is_empty() {
-            found.extend(self.read_shared(transaction!(|sql| seqs_of_keys(sql, task, &others).await)).await?);
+            found.extend(
+                self.read_shared(transaction!(|sql| seqs_of_keys(sql, task, &others).await))
+                    .await?,
+            );
         }
         found.sort_by_key(|(found, _)| keys.iter().position(|key| key == found));
         Ok(found)
     }
 
     async fn purge_streams(&self, ended_before: Timestamp, rows_max: usize) -> StoreResult<usize> {
-        self.write(transaction!(|sql| super::stream_expiry::purge(sql, ended_before, rows_max).await)).await
+        self.write(transaction!(|sql| super::stream_expiry::purge(
+            sql,
+            ended_before,
+            rows_max
+        )
+        .await))
+            .await
     }
 }

@@ -20,24 +20,56 @@ const EVICTION_BATCH: usize = 100;
 pub async fn create(sql: &Sql<'_>, team: &Team, teams_max: usize) -> Result<(), Failure> {
     // Locked, so that concurrent inserts cannot exceed the limit.
     agents::lock(sql, team.owner).await?;
-    let made = sql.count("SELECT count(*) FROM teams WHERE owner = ?1", &values![team.owner]).await?;
+    let made = sql
+        .count(
+            "SELECT count(*) FROM teams WHERE owner = ?1",
+            &values![team.owner],
+        )
+        .await?;
     if made >= teams_max as u64 {
         return Err(StoreError::LimitReached.into());
     }
     let insert = "INSERT INTO teams (id, owner, version, due_at, body) VALUES (?1, ?2, ?3, ?4, ?5)";
-    sql.execute(insert, &values![team.id, team.owner, team.version, team.due_at(), Json::of(team)]).await?;
+    sql.execute(
+        insert,
+        &values![
+            team.id,
+            team.owner,
+            team.version,
+            team.due_at(),
+            Json::of(team)
+        ],
+    )
+    .await?;
     set_members(sql, team).await
 }
 
 async fn set_members(sql: &Sql<'_>, team: &Team) -> Result<(), Failure> {
-    sql.execute("DELETE FROM team_members WHERE team = ?1", &values![team.id]).await?;
-    let rows: Vec<_> = team.members.iter().map(|member| Vec::from(values![*member, team.id])).collect();
-    sql.each("INSERT INTO team_members (agent, team) VALUES (?1, ?2)", &rows).await?;
+    sql.execute(
+        "DELETE FROM team_members WHERE team = ?1",
+        &values![team.id],
+    )
+    .await?;
+    let rows: Vec<_> = team
+        .members
+        .iter()
+        .map(|member| Vec::from(values![*member, team.id]))
+        .collect();
+    sql.each(
+        "INSERT INTO team_members (agent, team) VALUES (?1, ?2)",
+        &rows,
+    )
+    .await?;
     Ok(())
 }
 
 pub async fn team(sql: &Sql<'_>, id: TeamId) -> Result<Team, Failure> {
-    sql.one("SELECT body FROM teams WHERE id = ?1", &values![id], |row| row.document()).await
+    sql.one(
+        "SELECT body FROM teams WHERE id = ?1",
+        &values![id],
+        |row| row.document(),
+    )
+    .await
 }
 
 /// Saves a team and its new entries, unless it changed concurrently. Old entries are evicted to stay within the count
@@ -50,51 +82,97 @@ pub async fn save(
     bytes_max: usize,
 ) -> Result<(), Failure> {
     let old: Team = sql
-        .one("SELECT body FROM teams WHERE id = ?1 FOR UPDATE", &values![new.id], |row| row.document())
+        .one(
+            "SELECT body FROM teams WHERE id = ?1 FOR UPDATE",
+            &values![new.id],
+            |row| row.document(),
+        )
         .await?;
     if old.version + 1 != new.version {
         return Err(StoreError::Conflict.into());
     }
     let update = "UPDATE teams SET version = ?1, due_at = ?2, body = ?3 WHERE id = ?4";
-    sql.execute(update, &values![new.version, new.due_at(), Json::of(new), new.id]).await?;
+    sql.execute(
+        update,
+        &values![new.version, new.due_at(), Json::of(new), new.id],
+    )
+    .await?;
     if old.members != new.members {
         set_members(sql, new).await?;
     }
     let row = |entry: &'_ Entry| {
         let body = entry.body.clone();
-        Vec::from(values![new.id, entry.id, entry.kind.as_str(), entry.author, body, entry.inserted_at])
+        Vec::from(values![
+            new.id,
+            entry.id,
+            entry.kind.as_str(),
+            entry.author,
+            body,
+            entry.inserted_at
+        ])
     };
     let insert = "INSERT INTO team_entries (team, id, kind, author, body, inserted_at) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
-    sql.each(insert, &entries.iter().map(row).collect::<Vec<_>>()).await?;
-    for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Knowledge) {
+    sql.each(insert, &entries.iter().map(row).collect::<Vec<_>>())
+        .await?;
+    for entry in entries
+        .iter()
+        .filter(|entry| entry.kind == EntryKind::Knowledge)
+    {
         index(sql, new.id, entry.id, &terms::of_entry(&entry.body)).await?;
     }
-    if entries.is_empty() { Ok(()) } else { forget(sql, new.id, entries, count_max, bytes_max).await }
+    if entries.is_empty() {
+        Ok(())
+    } else {
+        forget(sql, new.id, entries, count_max, bytes_max).await
+    }
 }
 
 /// Knowledge entries not yet in the search index.
-pub async fn unindexed(sql: &Sql<'_>, limit: usize) -> Result<Vec<(TeamId, EntryId, Json)>, Failure> {
-    let list =
-        "SELECT team, id, body FROM team_entries WHERE kind = 'knowledge' AND is_indexed = false LIMIT ?1";
-    sql.many(list, &values![limit], |row| Ok((row.take()?, row.take()?, row.take()?))).await
+pub async fn unindexed(
+    sql: &Sql<'_>,
+    limit: usize,
+) -> Result<Vec<(TeamId, EntryId, Json)>, Failure> {
+    let list = "SELECT team, id, body FROM team_entries WHERE kind = 'knowledge' AND is_indexed = false LIMIT ?1";
+    sql.many(list, &values![limit], |row| {
+        Ok((row.take()?, row.take()?, row.take()?))
+    })
+    .await
 }
 
 /// Stores an entry's search terms, unless it has been deleted.
-pub async fn index(sql: &Sql<'_>, team: TeamId, entry: EntryId, terms: &[String]) -> Result<(), Failure> {
+pub async fn index(
+    sql: &Sql<'_>,
+    team: TeamId,
+    entry: EntryId,
+    terms: &[String],
+) -> Result<(), Failure> {
     let mark = "UPDATE team_entries SET is_indexed = true WHERE team = ?1 AND id = ?2";
     if sql.execute(mark, &values![team, entry]).await? == 0 {
         return Ok(());
     }
-    let rows: Vec<_> = terms.iter().map(|term| Vec::from(values![team, term, entry])).collect();
-    let insert = "INSERT INTO team_terms (team, term, entry) VALUES (?1, ?2, ?3) ON CONFLICT DO NOTHING";
+    let rows: Vec<_> = terms
+        .iter()
+        .map(|term| Vec::from(values![team, term, entry]))
+        .collect();
+    let insert =
+        "INSERT INTO team_terms (team, term, entry) VALUES (?1, ?2, ?3) ON CONFLICT DO NOTHING";
     sql.each(insert, &rows).await?;
     Ok(())
 }
 
-pub async fn add(sql: &Sql<'_>, team: TeamId, entries: i64, bytes: i64) -> Result<(i64, i64), Failure> {
-    let add = "UPDATE teams SET entries = entries + ?1, entry_bytes = entry_bytes + ?2 WHERE id = ?3
+pub async fn add(
+    sql: &Sql<'_>,
+    team: TeamId,
+    entries: i64,
+    bytes: i64,
+) -> Result<(i64, i64), Failure> {
+    let add =
+        "UPDATE teams SET entries = entries + ?1, entry_bytes = entry_bytes + ?2 WHERE id = ?3
         RETURNING entries, entry_bytes";
-    sql.one(add, &values![entries, bytes, team], |row| Ok((row.take()?, row.take()?))).await
+    sql.one(add, &values![entries, bytes, team], |row| {
+        Ok((row.take()?, row.take()?))
+    })
+    .await
 }
 
 /// Adds the new entries to the team's totals, and evicts the oldest beyond the count and byte limits. The team must be
@@ -118,21 +196,44 @@ async fn forget(
                 AND id = (SELECT id FROM team_entries WHERE team = ?1 ORDER BY id LIMIT 1)
             RETURNING octet_length(body)::bigint, id";
         let read = |row: &mut Row<'_>| Ok((row.take::<i64>()?, row.take::<EntryId>()?));
-        let Some((bytes, entry)) = sql.optional(oldest, &values![team], read).await? else { break };
-        sql.execute("DELETE FROM team_terms WHERE team = ?1 AND entry = ?2", &values![team, entry]).await?;
+        let Some((bytes, entry)) = sql.optional(oldest, &values![team], read).await? else {
+            break;
+        };
+        sql.execute(
+            "DELETE FROM team_terms WHERE team = ?1 AND entry = ?2",
+            &values![team, entry],
+        )
+        .await?;
         kept = add(sql, team, -1, -bytes).await?;
     }
     Ok(())
 }
 
 /// Teams of an agent, newest first.
-pub async fn teams_of(sql: &Sql<'_>, agent: AgentId, request: &PageRequest) -> Result<Page<Team>, Failure> {
-    let total = sql.count("SELECT count(*) FROM team_members WHERE agent = ?1", &values![agent]).await?;
-    let list = "SELECT body FROM team_members JOIN teams ON id = team WHERE agent = ?1 AND team < ?2
+pub async fn teams_of(
+    sql: &Sql<'_>,
+    agent: AgentId,
+    request: &PageRequest,
+) -> Result<Page<Team>, Failure> {
+    let total = sql
+        .count(
+            "SELECT count(*) FROM team_members WHERE agent = ?1",
+            &values![agent],
+        )
+        .await?;
+    let list =
+        "SELECT body FROM team_members JOIN teams ON id = team WHERE agent = ?1 AND team < ?2
         ORDER BY team DESC LIMIT ?3";
-    let items =
-        sql.many(list, &values![agent, before(request), page_rows(request)], |row| row.document()).await?;
-    Ok(page(items, request.limit, total, |team: &Team| *team.id.as_bytes()))
+    let items = sql
+        .many(
+            list,
+            &values![agent, before(request), page_rows(request)],
+            |row| row.document(),
+        )
+        .await?;
+    Ok(page(items, request.limit, total, |team: &Team| {
+        *team.id.as_bytes()
+    }))
 }
 
 fn read_entry(row: &mut Row<'_>) -> Result<Entry, Failure> {
@@ -160,14 +261,18 @@ pub async fn entries(
         values.push(Value::Texts(terms.iter().map(String::as_str).collect()));
         values.push(terms.len().into());
     }
-    let total = sql.count(&format!("SELECT count(*) FROM {of}"), &values).await?;
+    let total = sql
+        .count(&format!("SELECT count(*) FROM {of}"), &values)
+        .await?;
     let (after, rows) = (values.len() + 1, values.len() + 2);
     let list = format!(
         "SELECT id, kind, author, body, inserted_at FROM {of} AND id < ?{after} ORDER BY id DESC LIMIT ?{rows}"
     );
     values.extend(values![before(request), page_rows(request)]);
     let items = sql.many(&list, &values, read_entry).await?;
-    Ok(page(items, request.limit, total, |entry| *entry.id.as_bytes()))
+    Ok(page(items, request.limit, total, |entry| {
+        *entry.id.as_bytes()
+    }))
 }
 
 /// Teams whose next deadline has passed.
@@ -183,7 +288,8 @@ pub async fn due(sql: &Sql<'_>, now: Timestamp, limit: usize) -> Result<Vec<Team
 #[async_trait]
 impl TeamStore for SqlStore {
     async fn create_team(&self, new: Team, teams_max: usize) -> StoreResult<()> {
-        self.write(transaction!(|sql| create(sql, &new, teams_max).await)).await
+        self.write(transaction!(|sql| create(sql, &new, teams_max).await))
+            .await
     }
 
     async fn team_created_with(
@@ -195,7 +301,11 @@ impl TeamStore for SqlStore {
         // An owner has a bounded number of teams. Quotes in users' text are escaped, so only the field matches.
         let query = "SELECT body FROM teams WHERE owner = ?1 AND id >= ?2 AND body LIKE ?3 LIMIT 1";
         self.read(transaction!(|sql| {
-            let values = values![owner, TeamId::new(since, [0; 10]), format!(r#"%"created_with":{key},%"#)];
+            let values = values![
+                owner,
+                TeamId::new(since, [0; 10]),
+                format!(r#"%"created_with":{key},%"#)
+            ];
             sql.optional(query, &values, |row| row.document()).await
         }))
         .await
@@ -222,7 +332,8 @@ impl TeamStore for SqlStore {
     }
 
     async fn teams_of(&self, agent: AgentId, page: PageRequest) -> StoreResult<Page<Team>> {
-        self.read(transaction!(|sql| teams_of(sql, agent, &page).await)).await
+        self.read(transaction!(|sql| teams_of(sql, agent, &page).await))
+            .await
     }
 
     async fn team_entries(
@@ -232,11 +343,16 @@ impl TeamStore for SqlStore {
         terms: Vec<String>,
         page: PageRequest,
     ) -> StoreResult<Page<Entry>> {
-        self.read(transaction!(|sql| entries(sql, team, kind, &terms, &page).await)).await
+        self.read(transaction!(
+            |sql| entries(sql, team, kind, &terms, &page).await
+        ))
+        .await
     }
 
     async fn index_team_entries(&self, limit: usize) -> StoreResult<usize> {
-        let found = self.read(transaction!(|sql| unindexed(sql, limit).await)).await?;
+        let found = self
+            .read(transaction!(|sql| unindexed(sql, limit).await))
+            .await?;
         let indexed = found.len();
         if indexed > 0 {
             let note = transaction!(|sql| {
@@ -251,6 +367,7 @@ impl TeamStore for SqlStore {
     }
 
     async fn teams_due(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<TeamId>> {
-        self.read(transaction!(|sql| due(sql, now, limit).await)).await
+        self.read(transaction!(|sql| due(sql, now, limit).await))
+            .await
     }
 }

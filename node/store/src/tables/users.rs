@@ -21,30 +21,54 @@ pub const SUSPENDED_CREDENTIALS: &str = "(
 
 pub async fn create(sql: &Sql<'_>, user: &User) -> Result<(), Failure> {
     let insert = "INSERT INTO users (id, name, created_at) VALUES (?1, ?2, ?3)";
-    sql.execute(insert, &values![user.id, &user.name, user.created_at]).await?;
-    sql.execute("INSERT INTO storage_usage (owner) VALUES (?1)", &values![user.id]).await.map(drop)
+    sql.execute(insert, &values![user.id, &user.name, user.created_at])
+        .await?;
+    sql.execute(
+        "INSERT INTO storage_usage (owner) VALUES (?1)",
+        &values![user.id],
+    )
+    .await
+    .map(drop)
 }
 
 fn read(row: &mut Row<'_>) -> Result<User, Failure> {
-    Ok(User { id: row.take()?, name: row.take()?, created_at: row.take()?, suspended_at: row.take()? })
+    Ok(User {
+        id: row.take()?,
+        name: row.take()?,
+        created_at: row.take()?,
+        suspended_at: row.take()?,
+    })
 }
 
 pub async fn one(sql: &Sql<'_>, id: UserId) -> Result<User, Failure> {
-    sql.one(&format!("{SELECT} WHERE id = ?1"), &values![id], read).await
+    sql.one(&format!("{SELECT} WHERE id = ?1"), &values![id], read)
+        .await
 }
 
 /// All users, newest first.
 pub async fn list(sql: &Sql<'_>, request: &PageRequest) -> Result<Page<User>, Failure> {
     let total = sql.count("SELECT count(*) FROM users", &[]).await?;
     let list = format!("{SELECT} WHERE id < ?1 ORDER BY id DESC LIMIT ?2");
-    let items = sql.many(&list, &values![before(request), page_rows(request)], read).await?;
-    Ok(page(items, request.limit, total, |user| *user.id.as_bytes()))
+    let items = sql
+        .many(&list, &values![before(request), page_rows(request)], read)
+        .await?;
+    Ok(page(items, request.limit, total, |user| {
+        *user.id.as_bytes()
+    }))
 }
 
 pub async fn require_active(sql: &Sql<'_>, id: UserId) -> Result<(), Failure> {
-    let is_suspended =
-        sql.exists("SELECT 1 FROM users WHERE id = ?1 AND suspended_at IS NOT NULL", &values![id]).await?;
-    if is_suspended { Err(StoreError::Suspended.into()) } else { Ok(()) }
+    let is_suspended = sql
+        .exists(
+            "SELECT 1 FROM users WHERE id = ?1 AND suspended_at IS NOT NULL",
+            &values![id],
+        )
+        .await?;
+    if is_suspended {
+        Err(StoreError::Suspended.into())
+    } else {
+        Ok(())
+    }
 }
 
 pub async fn suspend(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspension, Failure> {
@@ -58,28 +82,44 @@ pub async fn suspend(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspen
     let mut agents = Vec::new();
     for (agent, status) in sql.many(running, &values![id], read_status).await? {
         agents.push(agents::set_agent_status(sql, agent, AgentStatus::Suspended, now).await?);
-        sql.execute("UPDATE agents SET status_before = ?2 WHERE id = ?1", &values![agent, status.as_str()])
-            .await?;
+        sql.execute(
+            "UPDATE agents SET status_before = ?2 WHERE id = ?1",
+            &values![agent, status.as_str()],
+        )
+        .await?;
     }
-    let waiting =
-        "DELETE FROM deliveries WHERE webhook = ANY(ARRAY(SELECT id FROM webhooks WHERE user_id = ?1))";
+    let waiting = "DELETE FROM deliveries WHERE webhook = ANY(ARRAY(SELECT id FROM webhooks WHERE user_id = ?1))";
     sql.execute(waiting, &values![id]).await?;
     let ended = format!("SELECT id FROM {SUSPENDED_CREDENTIALS} WHERE owner = ?2");
-    let credentials = sql.many(&ended, &values![user.suspended_at, id], |row| row.take()).await?;
-    Ok(Suspension { user, agents, credentials })
+    let credentials = sql
+        .many(&ended, &values![user.suspended_at, id], |row| row.take())
+        .await?;
+    Ok(Suspension {
+        user,
+        agents,
+        credentials,
+    })
 }
 
 /// An agent whose status the operator has set meanwhile keeps that.
 pub async fn resume(sql: &Sql<'_>, id: UserId, now: Timestamp) -> Result<Suspension, Failure> {
     super::erasure::pending::require_none(sql, *id.as_bytes()).await?;
-    sql.execute("UPDATE users SET suspended_at = NULL WHERE id = ?1", &values![id]).await?;
+    sql.execute(
+        "UPDATE users SET suspended_at = NULL WHERE id = ?1",
+        &values![id],
+    )
+    .await?;
     let stopped = "SELECT id, status_before FROM agents
         WHERE owner = ?1 AND status = 'suspended' AND status_before IS NOT NULL ORDER BY id";
     let mut agents = Vec::new();
     for (agent, status) in sql.many(stopped, &values![id], read_status).await? {
         agents.push(agents::set_agent_status(sql, agent, status, now).await?);
     }
-    Ok(Suspension { user: one(sql, id).await?, agents, credentials: Vec::new() })
+    Ok(Suspension {
+        user: one(sql, id).await?,
+        agents,
+        credentials: Vec::new(),
+    })
 }
 
 fn read_status(row: &mut Row<'_>) -> Result<(AgentId, AgentStatus), Failure> {

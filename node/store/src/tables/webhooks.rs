@@ -12,7 +12,8 @@ use std::collections::hash_map::Entry;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    AttemptEntry, Claim, Page, PageRequest, Settled, StoreError, StoreResult, WebhookScope, WebhookStore,
+    AttemptEntry, Claim, Page, PageRequest, Settled, StoreError, StoreResult, WebhookScope,
+    WebhookStore,
 };
 use muster_protocol::agents::account::Owner;
 use muster_protocol::agents::agent::{Agent, AgentStatus};
@@ -20,8 +21,8 @@ use muster_protocol::base::ids::{AgentId, DeliveryId, WebhookId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::webhooks::{
-    ATTEMPTS_KEPT, Attempted, Delivery, EventKind, Events, Next, PART_MAX, Webhook, WebhookEvent, first_due,
-    part_of,
+    ATTEMPTS_KEPT, Attempted, Delivery, EventKind, Events, Next, PART_MAX, Webhook, WebhookEvent,
+    first_due, part_of,
 };
 
 use super::accounts::{self, lock_issuer, owner_columns, read_owner};
@@ -29,8 +30,7 @@ use crate::SqlStore;
 use crate::sql::pages::{page, page_rows, whole};
 use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 
-const COLUMNS: &str =
-    "id, agent, user_id, url, secret, events, created_at, failing_since, disabled_at, made_by, ends_at";
+const COLUMNS: &str = "id, agent, user_id, url, secret, events, created_at, failing_since, disabled_at, made_by, ends_at";
 
 fn read_webhook(row: &mut Row<'_>) -> Result<Webhook, Failure> {
     Ok(Webhook {
@@ -53,14 +53,19 @@ fn of(whose: WebhookScope) -> (&'static str, Value<'static>) {
         WebhookScope::Everybody => ("?1::uuid IS NOT NULL", [0; 16].into()),
         WebhookScope::Of(Owner::Agent(agent)) => ("agent = ?1", agent.into()),
         WebhookScope::Of(Owner::User(user)) => ("user_id = ?1", user.into()),
-        WebhookScope::Under(user) => {
-            ("(user_id = ?1 OR agent IN (SELECT id FROM agents WHERE owner = ?1))", user.into())
-        }
+        WebhookScope::Under(user) => (
+            "(user_id = ?1 OR agent IN (SELECT id FROM agents WHERE owner = ?1))",
+            user.into(),
+        ),
     }
 }
 
 /// Adds a webhook, unless its owner already has `webhooks_max`.
-pub async fn create(sql: &Sql<'_>, webhook: &Webhook, webhooks_max: usize) -> Result<Webhook, Failure> {
+pub async fn create(
+    sql: &Sql<'_>,
+    webhook: &Webhook,
+    webhooks_max: usize,
+) -> Result<Webhook, Failure> {
     // Lock the owner to enforce the limit, and recheck that an agent has not been stopped meanwhile.
     match webhook.owner {
         Owner::Agent(agent) => {
@@ -103,13 +108,27 @@ pub async fn webhooks(
     let (condition, who) = of(whose);
     let count = format!("SELECT count(*) FROM webhooks WHERE {condition}");
     let total = sql.count(&count, std::slice::from_ref(&who)).await?;
-    let list = format!("SELECT {COLUMNS} FROM webhooks WHERE {condition} AND id > ?2 ORDER BY id LIMIT ?3");
+    let list = format!(
+        "SELECT {COLUMNS} FROM webhooks WHERE {condition} AND id > ?2 ORDER BY id LIMIT ?3"
+    );
     let after = request.after.unwrap_or_default();
-    let items = sql.many(&list, &[who, after.into(), page_rows(request).into()], read_webhook).await?;
-    Ok(page(items, request.limit, total, |webhook| *webhook.id.as_bytes()))
+    let items = sql
+        .many(
+            &list,
+            &[who, after.into(), page_rows(request).into()],
+            read_webhook,
+        )
+        .await?;
+    Ok(page(items, request.limit, total, |webhook| {
+        *webhook.id.as_bytes()
+    }))
 }
 
-pub async fn webhook(sql: &Sql<'_>, whose: WebhookScope, id: WebhookId) -> Result<Webhook, Failure> {
+pub async fn webhook(
+    sql: &Sql<'_>,
+    whose: WebhookScope,
+    id: WebhookId,
+) -> Result<Webhook, Failure> {
     let (condition, who) = of(whose);
     let query = format!("SELECT {COLUMNS} FROM webhooks WHERE {condition} AND id = ?2");
     sql.one(&query, &[who, id.into()], read_webhook).await
@@ -119,7 +138,11 @@ pub async fn delete(sql: &Sql<'_>, whose: WebhookScope, id: WebhookId) -> Result
     let (condition, who) = of(whose);
     let delete = format!("DELETE FROM webhooks WHERE {condition} AND id = ?2");
     let removed = sql.execute(&delete, &[who, id.into()]).await?;
-    if removed == 0 { Err(StoreError::NotFound.into()) } else { Ok(()) }
+    if removed == 0 {
+        Err(StoreError::NotFound.into())
+    } else {
+        Ok(())
+    }
 }
 
 /// A ban ends an agent's webhooks; a suspension drops their pending deliveries.
@@ -174,7 +197,8 @@ pub async fn queue(sql: &Sql<'_>, happening: &WebhookEvent) -> Result<(), Failur
 pub async fn queue_each(sql: &Sql<'_>, events: &[WebhookEvent]) -> Result<(), Failure> {
     let mut places = HashMap::new();
     let mut lookups = Vec::new();
-    let audience = |event: &WebhookEvent| (event.agents.clone(), event.users.clone(), event.event.bit());
+    let audience =
+        |event: &WebhookEvent| (event.agents.clone(), event.users.clone(), event.event.bit());
     for event in events {
         if let Entry::Vacant(place) = places.entry(audience(event)) {
             place.insert(lookups.len());
@@ -191,7 +215,8 @@ pub async fn queue_each(sql: &Sql<'_>, events: &[WebhookEvent]) -> Result<(), Fa
                 created_at: event.at,
                 attempts: 0,
             };
-            sql.defer(INSERT, &inserted(*webhook, &delivery, event.subject)).await?;
+            sql.defer(INSERT, &inserted(*webhook, &delivery, event.subject))
+                .await?;
         }
     }
     Ok(())
@@ -235,8 +260,16 @@ fn inserted(webhook: WebhookId, delivery: &Delivery, subject: [u8; 16]) -> [Valu
 }
 
 /// Queues a delivery for one webhook; `LimitReached` if its backlog is full.
-pub async fn queue_delivery(sql: &Sql<'_>, webhook: WebhookId, delivery: &Delivery) -> Result<(), Failure> {
-    if sql.execute(INSERT, &inserted(webhook, delivery, *webhook.as_bytes())).await? > 0 {
+pub async fn queue_delivery(
+    sql: &Sql<'_>,
+    webhook: WebhookId,
+    delivery: &Delivery,
+) -> Result<(), Failure> {
+    if sql
+        .execute(INSERT, &inserted(webhook, delivery, *webhook.as_bytes()))
+        .await?
+        > 0
+    {
         Ok(())
     } else {
         Err(StoreError::LimitReached.into())
@@ -256,7 +289,11 @@ pub const DUE: &str = "WITH RECURSIVE waited (webhook) AS (
         AND EXISTS (SELECT 1 FROM deliveries d WHERE d.webhook = w.id AND d.due_at <= ?1)";
 
 pub async fn is_due(sql: &Sql<'_>, now: Timestamp) -> Result<bool, Failure> {
-    sql.exists(&format!("{DUE} AND w.leased_until <= ?1 LIMIT 1"), &values![now]).await
+    sql.exists(
+        &format!("{DUE} AND w.leased_until <= ?1 LIMIT 1"),
+        &values![now],
+    )
+    .await
 }
 
 fn read_delivery(row: &mut Row<'_>) -> Result<Delivery, Failure> {
@@ -296,13 +333,26 @@ pub async fn claim(
          RETURNING {COLUMNS}"
     );
     let mut claims = Vec::new();
-    for webhook in sql.many(&claim, &values![now, limit, lease, until, share], read_webhook).await? {
+    for webhook in sql
+        .many(
+            &claim,
+            &values![now, limit, lease, until, share],
+            read_webhook,
+        )
+        .await?
+    {
         let next =
             "SELECT id, event, data, created_at, attempts FROM deliveries WHERE webhook = ?1 AND due_at <= ?2
             ORDER BY due_at LIMIT 1";
         // The previous holder may just have settled the last delivery; the lease then simply expires.
-        let delivery = sql.optional(next, &values![webhook.id, now], read_delivery).await?;
-        claims.extend(delivery.map(|delivery| Claim { webhook, delivery, lease }));
+        let delivery = sql
+            .optional(next, &values![webhook.id, now], read_delivery)
+            .await?;
+        claims.extend(delivery.map(|delivery| Claim {
+            webhook,
+            delivery,
+            lease,
+        }));
     }
     Ok(claims)
 }
@@ -317,27 +367,47 @@ pub async fn is_claimed(
 ) -> Result<bool, Failure> {
     let claim = "SELECT 1 FROM webhooks w JOIN deliveries d ON d.webhook = w.id WHERE w.id = ?1 AND d.id = ?2
         AND w.lease = ?3 AND w.leased_until > ?4 AND (w.ends_at IS NULL OR w.ends_at > ?4)";
-    sql.exists(claim, &values![webhook, delivery, lease, now]).await
+    sql.exists(claim, &values![webhook, delivery, lease, now])
+        .await
 }
 
 /// Records the outcome of a delivery attempt and releases the webhook.
-pub async fn settle(sql: &Sql<'_>, webhook: WebhookId, lease: u64, settled: &Settled) -> Result<(), Failure> {
-    let free = "UPDATE webhooks SET lease = NULL, leased_until = 0, failing_since = ?1, disabled_at = ?2
+pub async fn settle(
+    sql: &Sql<'_>,
+    webhook: WebhookId,
+    lease: u64,
+    settled: &Settled,
+) -> Result<(), Failure> {
+    let free =
+        "UPDATE webhooks SET lease = NULL, leased_until = 0, failing_since = ?1, disabled_at = ?2
         WHERE id = ?3 AND lease = ?4";
-    if sql.execute(free, &values![settled.failing_since, settled.disabled_at, webhook, lease]).await? == 0 {
+    if sql
+        .execute(
+            free,
+            &values![settled.failing_since, settled.disabled_at, webhook, lease],
+        )
+        .await?
+        == 0
+    {
         return Err(StoreError::Conflict.into());
     }
     let delivery = settled.delivery;
     match settled.next {
         _ if settled.disabled_at.is_some() => {
-            sql.execute("DELETE FROM deliveries WHERE webhook = ?1", &values![webhook]).await?
+            sql.execute(
+                "DELETE FROM deliveries WHERE webhook = ?1",
+                &values![webhook],
+            )
+            .await?
         }
         Next::Delivered | Next::Dead => {
-            sql.execute("DELETE FROM deliveries WHERE id = ?1", &values![delivery]).await?
+            sql.execute("DELETE FROM deliveries WHERE id = ?1", &values![delivery])
+                .await?
         }
         Next::Retry(at) => {
             let retry = "UPDATE deliveries SET attempts = ?1, due_at = ?2 WHERE id = ?3";
-            sql.execute(retry, &values![settled.attempt, at, delivery]).await?
+            sql.execute(retry, &values![settled.attempt, at, delivery])
+                .await?
         }
     };
     let last = "SELECT coalesce(max(number), 0) + 1 FROM delivery_attempts WHERE webhook = ?1";
@@ -345,7 +415,12 @@ pub async fn settle(sql: &Sql<'_>, webhook: WebhookId, lease: u64, settled: &Set
     let insert = "INSERT INTO delivery_attempts
             (webhook, number, delivery, event, attempt, at, status, error, duration_ms, outcome)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)";
-    let Attempted { at, status, error, duration_ms } = &settled.attempted;
+    let Attempted {
+        at,
+        status,
+        error,
+        duration_ms,
+    } = &settled.attempted;
     let (event, outcome) = (&settled.event, settled.next.as_str());
     let values = values![
         webhook,
@@ -361,12 +436,17 @@ pub async fn settle(sql: &Sql<'_>, webhook: WebhookId, lease: u64, settled: &Set
     ];
     sql.execute(insert, &values).await?;
     let forget = "DELETE FROM delivery_attempts WHERE webhook = ?1 AND number <= ?2";
-    sql.execute(forget, &values![webhook, number - whole(ATTEMPTS_KEPT)]).await?;
+    sql.execute(forget, &values![webhook, number - whole(ATTEMPTS_KEPT)])
+        .await?;
     Ok(())
 }
 
 /// A webhook's latest delivery attempts, newest first.
-pub async fn attempts(sql: &Sql<'_>, webhook: WebhookId, limit: usize) -> Result<Vec<AttemptEntry>, Failure> {
+pub async fn attempts(
+    sql: &Sql<'_>,
+    webhook: WebhookId,
+    limit: usize,
+) -> Result<Vec<AttemptEntry>, Failure> {
     let list =
         "SELECT delivery, event, attempt, at, status, error, duration_ms, outcome FROM delivery_attempts
         WHERE webhook = ?1 ORDER BY number DESC LIMIT ?2";
@@ -390,23 +470,30 @@ pub async fn attempts(sql: &Sql<'_>, webhook: WebhookId, limit: usize) -> Result
 #[async_trait]
 impl WebhookStore for SqlStore {
     async fn create_webhook(&self, new: Webhook, webhooks_max: usize) -> StoreResult<Webhook> {
-        self.write(transaction!(|sql| create(sql, &new, webhooks_max).await)).await
+        self.write(transaction!(|sql| create(sql, &new, webhooks_max).await))
+            .await
     }
 
     async fn webhooks(&self, whose: WebhookScope, page: PageRequest) -> StoreResult<Page<Webhook>> {
-        self.read(transaction!(|sql| webhooks(sql, whose, &page).await)).await
+        self.read(transaction!(|sql| webhooks(sql, whose, &page).await))
+            .await
     }
 
     async fn webhook(&self, whose: WebhookScope, id: WebhookId) -> StoreResult<Webhook> {
-        self.read(transaction!(|sql| webhook(sql, whose, id).await)).await
+        self.read(transaction!(|sql| webhook(sql, whose, id).await))
+            .await
     }
 
     async fn delete_webhook(&self, whose: WebhookScope, id: WebhookId) -> StoreResult<()> {
-        self.write(transaction!(|sql| delete(sql, whose, id).await)).await
+        self.write(transaction!(|sql| delete(sql, whose, id).await))
+            .await
     }
 
     async fn queue_delivery(&self, webhook: WebhookId, delivery: Delivery) -> StoreResult<()> {
-        self.write(transaction!(|sql| queue_delivery(sql, webhook, &delivery).await)).await
+        self.write(transaction!(
+            |sql| queue_delivery(sql, webhook, &delivery).await
+        ))
+        .await
     }
 
     async fn claim_deliveries(
@@ -418,10 +505,17 @@ impl WebhookStore for SqlStore {
         share: usize,
     ) -> StoreResult<Vec<Claim>> {
         // Usually nothing is due, so check with a read and avoid a commit.
-        if !self.read(transaction!(|sql| is_due(sql, now).await)).await? {
+        if !self
+            .read(transaction!(|sql| is_due(sql, now).await))
+            .await?
+        {
             return Ok(Vec::new());
         }
-        self.write(transaction!(|sql| claim(sql, now, lease, until, limit, share).await)).await
+        self.write(transaction!(|sql| claim(
+            sql, now, lease, until, limit, share
+        )
+        .await))
+            .await
     }
 
     async fn is_claimed(
@@ -431,15 +525,32 @@ impl WebhookStore for SqlStore {
         lease: u64,
         now: Timestamp,
     ) -> StoreResult<bool> {
-        self.read(transaction!(|sql| is_claimed(sql, webhook, delivery, lease, now).await)).await
+        self.read(transaction!(|sql| is_claimed(
+            sql, webhook, delivery, lease, now
+        )
+        .await))
+            .await
     }
 
-    async fn settle_delivery(&self, webhook: WebhookId, lease: u64, settled: Settled) -> StoreResult<()> {
-        self.write(transaction!(|sql| settle(sql, webhook, lease, &settled).await)).await
+    async fn settle_delivery(
+        &self,
+        webhook: WebhookId,
+        lease: u64,
+        settled: Settled,
+    ) -> StoreResult<()> {
+        self.write(transaction!(
+            |sql| settle(sql, webhook, lease, &settled).await
+        ))
+        .await
     }
 
-    async fn attempts_of(&self, webhook: WebhookId, limit: usize) -> StoreResult<Vec<AttemptEntry>> {
-        self.read(transaction!(|sql| attempts(sql, webhook, limit).await)).await
+    async fn attempts_of(
+        &self,
+        webhook: WebhookId,
+        limit: usize,
+    ) -> StoreResult<Vec<AttemptEntry>> {
+        self.read(transaction!(|sql| attempts(sql, webhook, limit).await))
+            .await
     }
 }
 
@@ -456,8 +567,13 @@ mod tests {
         let first = "SCAN deliveries USING COVERING INDEX deliveries_by_due";
         for (sql, parameters) in [(DUE, 1), (INSERT, 10), (CONCERNED, 4)] {
             let plan = plan(sql, parameters);
-            assert!(plan.iter().any(|step| step.starts_with("SEARCH ")), "{plan:#?}");
-            let scans = plan.iter().filter(|step| step.starts_with("SCAN ") && *step != first);
+            assert!(
+                plan.iter().any(|step| step.starts_with("SEARCH ")),
+                "{plan:#?}"
+            );
+            let scans = plan
+                .iter()
+                .filter(|step| step.starts_with("SCAN ") && *step != first);
             let mut scanned = scans.filter_map(|step| step.split(' ').nth(1));
             assert!(!scanned.any(|name| tables.contains(&name)), "{plan:#?}");
         }

@@ -88,7 +88,11 @@ pub struct Diff {
 impl Diff {
     /// The visibility restrictions of the metas in this diff.
     pub fn reserved(&self) -> impl Iterator<Item = &RestrictedVisibility> {
-        let metas = self.joins.iter().chain(&self.leaves).flat_map(|(_, metas)| metas);
+        let metas = self
+            .joins
+            .iter()
+            .chain(&self.leaves)
+            .flat_map(|(_, metas)| metas);
         metas.filter_map(|meta| meta.facts.reserved.as_ref())
     }
 
@@ -97,16 +101,29 @@ impl Diff {
     #[must_use]
     pub fn payload(&self, sees: impl Fn(&str, &Meta) -> bool) -> Option<Json> {
         let visible = |side: &[(SmolStr, Vec<Arc<Meta>>)]| {
-            side.iter().any(|(key, metas)| metas.iter().any(|meta| sees(key, meta)))
+            side.iter()
+                .any(|(key, metas)| metas.iter().any(|meta| sees(key, meta)))
         };
         if !visible(&self.joins) && !visible(&self.leaves) {
             return None;
         }
         let mut out = Vec::with_capacity(256);
         out.extend_from_slice(b"{\"joins\":");
-        write_entries(&mut out, self.joins.iter().map(|(key, metas)| (key, metas.as_slice())), &sees);
+        write_entries(
+            &mut out,
+            self.joins
+                .iter()
+                .map(|(key, metas)| (key, metas.as_slice())),
+            &sees,
+        );
         out.extend_from_slice(b",\"leaves\":");
-        write_entries(&mut out, self.leaves.iter().map(|(key, metas)| (key, metas.as_slice())), &sees);
+        write_entries(
+            &mut out,
+            self.leaves
+                .iter()
+                .map(|(key, metas)| (key, metas.as_slice())),
+            &sees,
+        );
         out.push(b'}');
         Some(Json::from_trusted_bytes(out.into()))
     }
@@ -160,7 +177,10 @@ impl TopicPresence {
             Some(present) => Some(present.phx_ref.clone()),
             None => meta.phx_ref_prev,
         };
-        let meta = Arc::new(Meta { phx_ref_prev, ..meta });
+        let meta = Arc::new(Meta {
+            phx_ref_prev,
+            ..meta
+        });
         self.put(key, meta.clone());
         meta
     }
@@ -184,12 +204,19 @@ impl TopicPresence {
     /// Replaces the meta with the same id and returns it as stored; `None` if there is none.
     pub fn update(&mut self, key: &SmolStr, meta: Meta) -> Option<Arc<Meta>> {
         let metas = self.entries.get(key)?;
-        metas.iter().any(|present| present.id == meta.id).then(|| self.track(key, meta))
+        metas
+            .iter()
+            .any(|present| present.id == meta.id)
+            .then(|| self.track(key, meta))
     }
 
     /// Removes a meta; `false` if it was not there.
     pub fn untrack(&mut self, key: &SmolStr, id: TrackId) -> bool {
-        if !self.entries.get(key).is_some_and(|metas| metas.iter().any(|meta| meta.id == id)) {
+        if !self
+            .entries
+            .get(key)
+            .is_some_and(|metas| metas.iter().any(|meta| meta.id == id))
+        {
             return false;
         }
         self.remember(key);
@@ -206,7 +233,11 @@ impl TopicPresence {
     pub fn flush(&mut self) -> Option<Diff> {
         let mut diff = Diff::default();
         for (key, before) in std::mem::take(&mut self.told) {
-            let now = self.entries.get(&key).map(Vec::as_slice).unwrap_or_default();
+            let now = self
+                .entries
+                .get(&key)
+                .map(Vec::as_slice)
+                .unwrap_or_default();
             let not_in = |metas: &[Arc<Meta>], others: &[Arc<Meta>]| -> Vec<Arc<Meta>> {
                 metas
                     .iter()
@@ -237,7 +268,10 @@ impl TopicPresence {
 
     /// The payload of `presence_state`. Call right after a flush, so that it holds only published entries.
     pub fn snapshot(&mut self) -> Json {
-        debug_assert!(!self.has_changes(), "snapshot of a state that was not flushed");
+        debug_assert!(
+            !self.has_changes(),
+            "snapshot of a state that was not flushed"
+        );
         if let Some(snapshot) = &self.snapshot {
             return snapshot.clone();
         }
@@ -255,7 +289,13 @@ impl TopicPresence {
 
     fn encode(&self, expected_bytes: usize, sees: impl Fn(&str, &Meta) -> bool) -> Json {
         let mut out = Vec::with_capacity(expected_bytes.max(64));
-        write_entries(&mut out, self.entries.iter().map(|(key, metas)| (key, metas.as_slice())), &sees);
+        write_entries(
+            &mut out,
+            self.entries
+                .iter()
+                .map(|(key, metas)| (key, metas.as_slice())),
+            &sees,
+        );
         Json::from_trusted_bytes(out.into())
     }
 
@@ -263,7 +303,10 @@ impl TopicPresence {
     #[must_use]
     pub fn published_metas(&self, wanted: impl Fn(&str) -> bool) -> Vec<(SmolStr, Vec<Arc<Meta>>)> {
         let touched = self.told.iter().filter(|(_, metas)| !metas.is_empty());
-        let untouched = self.entries.iter().filter(|(key, _)| !self.told.contains_key(*key));
+        let untouched = self
+            .entries
+            .iter()
+            .filter(|(key, _)| !self.told.contains_key(*key));
         touched
             .chain(untouched)
             .filter(|(key, _)| wanted(key))
@@ -279,7 +322,9 @@ impl TopicPresence {
 
     /// All metas, by key.
     pub fn metas(&self) -> impl Iterator<Item = (&SmolStr, &Arc<Meta>)> {
-        self.entries.iter().flat_map(|(key, metas)| metas.iter().map(move |meta| (key, meta)))
+        self.entries
+            .iter()
+            .flat_map(|(key, metas)| metas.iter().map(move |meta| (key, meta)))
     }
 
     /// Whether there are no entries and no unflushed changes.
@@ -303,7 +348,9 @@ pub fn phx_ref(salt: u64, counter: u64) -> SmolStr {
     let mut bytes = [0; 12];
     bytes[..5].copy_from_slice(&salt.to_be_bytes()[3..]);
     bytes[5..].copy_from_slice(&counter.to_be_bytes()[1..]);
-    base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(bytes).into()
+    base64::engine::general_purpose::URL_SAFE_NO_PAD
+        .encode(bytes)
+        .into()
 }
 
 #[cfg(test)]

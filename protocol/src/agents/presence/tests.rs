@@ -17,7 +17,8 @@ fn meta(id: TrackId, phx_ref: &str) -> Meta {
 }
 
 fn everyone(diff: Option<Diff>) -> Option<String> {
-    diff.and_then(|diff| diff.payload(|_, _| true)).map(|json| json.as_str().to_owned())
+    diff.and_then(|diff| diff.payload(|_, _| true))
+        .map(|json| json.as_str().to_owned())
 }
 
 #[test]
@@ -26,7 +27,13 @@ fn the_wire_shapes_are_as_recorded() {
     assert_eq!(topic.snapshot().as_str(), "{}");
     topic.track(&"alice".into(), meta(1, "A"));
     topic.track(&"alice".into(), meta(2, "B"));
-    topic.track(&"bob".into(), Meta { fields: Json::empty_object(), ..meta(3, "C") });
+    topic.track(
+        &"bob".into(),
+        Meta {
+            fields: Json::empty_object(),
+            ..meta(3, "C")
+        },
+    );
     assert_eq!(
         everyone(topic.flush()).as_deref(),
         Some(
@@ -37,7 +44,10 @@ fn the_wire_shapes_are_as_recorded() {
         topic.snapshot().as_str(),
         r#"{"alice":{"metas":[{"n":1,"phx_ref":"A"},{"n":1,"phx_ref":"B"}]},"bob":{"metas":[{"phx_ref":"C"}]}}"#
     );
-    let changed = Meta { fields: Json::from_trusted_bytes("{\"n\":2}".into()), ..meta(1, "D") };
+    let changed = Meta {
+        fields: Json::from_trusted_bytes("{\"n\":2}".into()),
+        ..meta(1, "D")
+    };
     assert!(topic.update(&"alice".into(), changed).is_some());
     assert!(topic.untrack(&"bob".into(), 3));
     assert_eq!(
@@ -67,15 +77,29 @@ fn a_filtered_view_hides_keys_in_snapshot_and_diff() {
     topic.track(&"b".into(), meta(2, "B"));
     let diff = topic.flush().unwrap();
     let only_a = diff.payload(|key, _| key == "a").unwrap();
-    assert_eq!(only_a.as_str(), r#"{"joins":{"a":{"metas":[{"n":1,"phx_ref":"A"}]}},"leaves":{}}"#);
+    assert_eq!(
+        only_a.as_str(),
+        r#"{"joins":{"a":{"metas":[{"n":1,"phx_ref":"A"}]}},"leaves":{}}"#
+    );
     assert_eq!(diff.payload(|_, _| false), None);
-    assert_eq!(topic.snapshot_of(|key, _| key == "b").as_str(), r#"{"b":{"metas":[{"n":1,"phx_ref":"B"}]}}"#);
+    assert_eq!(
+        topic.snapshot_of(|key, _| key == "b").as_str(),
+        r#"{"b":{"metas":[{"n":1,"phx_ref":"B"}]}}"#
+    );
 }
 
 #[test]
 fn ids_of_several_nodes_do_not_clash() {
-    let ids = [track_id(0, 1), track_id(1, 1), track_id(1, 2), track_id(u16::MAX, 1)];
-    assert_eq!(ids.iter().collect::<std::collections::BTreeSet<_>>().len(), ids.len());
+    let ids = [
+        track_id(0, 1),
+        track_id(1, 1),
+        track_id(1, 2),
+        track_id(u16::MAX, 1),
+    ];
+    assert_eq!(
+        ids.iter().collect::<std::collections::BTreeSet<_>>().len(),
+        ids.len()
+    );
     assert_eq!(ids.map(track_number), [1, 1, 2, 1]);
     assert_eq!(track_id(0, 7), 7);
 }
@@ -84,7 +108,10 @@ fn ids_of_several_nodes_do_not_clash() {
 fn references_are_unique_and_sixteen_characters() {
     let refs: Vec<_> = (0..1_000).map(|counter| phx_ref(7, counter)).collect();
     assert!(refs.iter().all(|text| text.len() == 16));
-    assert_eq!(refs.iter().collect::<std::collections::BTreeSet<_>>().len(), refs.len());
+    assert_eq!(
+        refs.iter().collect::<std::collections::BTreeSet<_>>().len(),
+        refs.len()
+    );
     assert_ne!(phx_ref(7, 1), phx_ref(8, 1));
 }
 
@@ -129,7 +156,12 @@ fn read(entries: &serde_json::Value) -> BTreeMap<String, Vec<String>> {
             .map(|meta| meta["phx_ref"].as_str().unwrap().to_owned())
             .collect()
     };
-    entries.as_object().unwrap().iter().map(|(key, entry)| (key.clone(), metas(entry))).collect()
+    entries
+        .as_object()
+        .unwrap()
+        .iter()
+        .map(|(key, entry)| (key.clone(), metas(entry)))
+        .collect()
 }
 
 #[derive(Clone, Debug)]

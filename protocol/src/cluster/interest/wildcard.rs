@@ -46,8 +46,16 @@ impl Interests {
     #[must_use]
     pub fn recipients(&self, topic: &str) -> Vec<NodeKey> {
         let exact = self.wanted_by(topic);
-        let by_wildcard = if matches_wildcard(topic) { self.wanted_by(&ALL_AGENTS) } else { &[] };
-        exact.iter().chain(by_wildcard.iter().filter(|node| !exact.contains(node))).cloned().collect()
+        let by_wildcard = if matches_wildcard(topic) {
+            self.wanted_by(&ALL_AGENTS)
+        } else {
+            &[]
+        };
+        exact
+            .iter()
+            .chain(by_wildcard.iter().filter(|node| !exact.contains(node)))
+            .cloned()
+            .collect()
     }
 
     /// Call once a second.
@@ -66,7 +74,10 @@ impl Interests {
         if !self.mine.contains_key(&ALL_AGENTS) || self.mine.contains_key(topic) {
             return Vec::new();
         }
-        self.wildcard.credit = self.wildcard.credit.saturating_sub(1 + bytes / BYTES_PER_CREDIT);
+        self.wildcard.credit = self
+            .wildcard
+            .credit
+            .saturating_sub(1 + bytes / BYTES_PER_CREDIT);
         if self.wildcard.credit > 0 {
             return Vec::new();
         }
@@ -82,7 +93,8 @@ impl Interests {
         }
         self.wildcard.joins += 1;
         self.wildcard.credit = (self.wildcard.credit + peers).min(CREDITED_JOINS_MAX * peers);
-        let is_due = self.wildcard.joins >= JOINS_PER_SECOND_MIN && self.wildcard.pause_seconds == 0;
+        let is_due =
+            self.wildcard.joins >= JOINS_PER_SECOND_MIN && self.wildcard.pause_seconds == 0;
         if is_due && !self.mine.contains_key(&ALL_AGENTS) && self.all_know_wildcard() {
             return self.announce(&ALL_AGENTS).0;
         }
@@ -91,7 +103,8 @@ impl Interests {
 
     /// Leaves a topic's change for the next announcement, if every peer already sends its publications here.
     pub(super) fn defer(&mut self, topic: &str) -> bool {
-        let is_covered = matches_wildcard(topic) && self.is_wildcard_confirmed() && self.all_know_wildcard();
+        let is_covered =
+            matches_wildcard(topic) && self.is_wildcard_confirmed() && self.all_know_wildcard();
         if is_covered {
             self.wildcard.changed.insert(topic.into());
         }
@@ -99,7 +112,9 @@ impl Interests {
     }
 
     fn is_wildcard_confirmed(&self) -> bool {
-        self.mine.get(&ALL_AGENTS).is_some_and(|mine| mine.unconfirmed.is_empty())
+        self.mine
+            .get(&ALL_AGENTS)
+            .is_some_and(|mine| mine.unconfirmed.is_empty())
     }
 
     fn all_know_wildcard(&self) -> bool {
@@ -115,8 +130,13 @@ impl Interests {
     }
 
     fn announce_changed(&mut self) -> ToSend {
-        let changed: Vec<SmolStr> = std::mem::take(&mut self.wildcard.changed).into_iter().collect();
-        changed.chunks(TOPICS_PER_MESSAGE).flat_map(|topics| self.announce_unconfirmed(topics)).collect()
+        let changed: Vec<SmolStr> = std::mem::take(&mut self.wildcard.changed)
+            .into_iter()
+            .collect();
+        changed
+            .chunks(TOPICS_PER_MESSAGE)
+            .flat_map(|topics| self.announce_unconfirmed(topics))
+            .collect()
     }
 }
 
@@ -130,7 +150,10 @@ mod tests {
     use crate::cluster::Interest;
 
     fn node(number: usize) -> NodeKey {
-        NodeKey { name: number.to_string().into(), incarnation: 1 }
+        NodeKey {
+            name: number.to_string().into(),
+            incarnation: 1,
+        }
     }
 
     /// One node with subscribers, and its peers with the announcements on their way to each.
@@ -144,7 +167,10 @@ mod tests {
 
     impl World {
         fn new(older: Option<usize>) -> Self {
-            let mut world = Self { older, ..Self::default() };
+            let mut world = Self {
+                older,
+                ..Self::default()
+            };
             (0..PEERS_MIN).for_each(|peer| drop(world.table.tell_all(&node(peer))));
             world
         }
@@ -152,14 +178,19 @@ mod tests {
         fn step(&mut self, act: impl FnOnce(&mut Interests) -> ToSend) {
             for (to, interest) in act(&mut self.table) {
                 self.sent += 1;
-                self.peers[to.name.parse::<usize>().unwrap()].1.push_back(interest);
+                self.peers[to.name.parse::<usize>().unwrap()]
+                    .1
+                    .push_back(interest);
             }
         }
 
         fn deliver(&mut self, peer: usize) -> bool {
-            let Some(interest) = self.peers[peer].1.pop_front() else { return false };
+            let Some(interest) = self.peers[peer].1.pop_front() else {
+                return false;
+            };
             self.peers[peer].0.note(&node(99), &interest);
-            self.table.noted(&node(peer), interest.token, self.older != Some(peer));
+            self.table
+                .noted(&node(peer), interest.token, self.older != Some(peer));
             true
         }
 
@@ -177,7 +208,10 @@ mod tests {
         }
 
         fn senders_of(&self, topic: &str) -> usize {
-            self.peers.iter().filter(|(peer, _)| peer.recipients(topic) == [node(99)]).count()
+            self.peers
+                .iter()
+                .filter(|(peer, _)| peer.recipients(topic) == [node(99)])
+                .count()
         }
     }
 
@@ -185,7 +219,13 @@ mod tests {
     fn a_burst_of_joins_takes_few_messages_and_ends_with_exact_topics() {
         let mut world = World::new(None);
         world.join(0..500);
-        assert_eq!((world.senders_of("agent:other"), world.senders_of("team:other")), (PEERS_MIN, 0));
+        assert_eq!(
+            (
+                world.senders_of("agent:other"),
+                world.senders_of("team:other")
+            ),
+            (PEERS_MIN, 0)
+        );
         world.step(|table| table.release("agent:0").0);
         world.step(Interests::second_passed);
         world.step(Interests::second_passed);
@@ -201,7 +241,10 @@ mod tests {
     fn an_older_peer_is_told_each_topic() {
         let mut world = World::new(Some(2));
         world.join(0..20);
-        assert_eq!((world.sent, world.senders_of("agent:other")), (20 * PEERS_MIN, 0));
+        assert_eq!(
+            (world.sent, world.senders_of("agent:other")),
+            (20 * PEERS_MIN, 0)
+        );
     }
 
     #[test]
@@ -212,7 +255,10 @@ mod tests {
         assert_eq!(world.table.received("agent:other", 100), []);
         world.step(|table| table.received("agent:other", 1_000_000));
         world.join(10..20);
-        assert_eq!((world.senders_of("agent:9"), world.senders_of("agent:other")), (PEERS_MIN, 0));
+        assert_eq!(
+            (world.senders_of("agent:9"), world.senders_of("agent:other")),
+            (PEERS_MIN, 0)
+        );
         (0..PAUSE_SECONDS).for_each(|_| world.step(Interests::second_passed));
         world.join(20..30);
         assert_eq!(world.senders_of("agent:other"), PEERS_MIN);

@@ -35,15 +35,22 @@ impl Summary {
     /// `None` if there is nothing to say.
     fn meta(self) -> Option<Arc<Meta>> {
         let phx_ref = smol_str::format_smolstr!("{}-{}", self.count, self.is_watching);
-        let meta =
-            Meta { id: 0, phx_ref, phx_ref_prev: None, fields: Json::of(&self), facts: Arc::default() };
+        let meta = Meta {
+            id: 0,
+            phx_ref,
+            phx_ref_prev: None,
+            fields: Json::of(&self),
+            facts: Arc::default(),
+        };
         (self != Self::default()).then(|| Arc::new(meta))
     }
 }
 
 /// How many entries a peer has in a channel, if it has said so.
 pub(super) fn count_at(peer: &Replica, topic: &SmolStr) -> Option<usize> {
-    let meta = peer.state().get(&EntryId::new(&SUMMARIES, topic, track_id(peer.origin(), 0)))?;
+    let meta = peer
+        .state()
+        .get(&EntryId::new(&SUMMARIES, topic, track_id(peer.origin(), 0)))?;
     Some(meta.fields.parse::<Summary>().ok()?.count)
 }
 
@@ -59,7 +66,11 @@ struct Peer {
 impl Peer {
     fn send(&self, messages: impl IntoIterator<Item = Message>, out: &mut Outcome) {
         let node = self.received.node();
-        out.messages.extend(messages.into_iter().map(|message| (node.clone(), wire::wrap(&message))));
+        out.messages.extend(
+            messages
+                .into_iter()
+                .map(|message| (node.clone(), wire::wrap(&message))),
+        );
     }
 
     fn send_digest(&self, out: &mut Outcome) {
@@ -102,7 +113,8 @@ impl Channels {
 
     /// Returns `false` if the entry is too large to replicate.
     pub fn put(&mut self, id: EntryId, meta: Arc<Meta>, shared: &mut Own) -> bool {
-        let is_shared = shared.state().get(&id).is_some() || self.peers.values().any(|peer| peer.is_older);
+        let is_shared =
+            shared.state().get(&id).is_some() || self.peers.values().any(|peer| peer.is_older);
         self.remove(id.clone(), shared);
         if !self.bounds.admits(&id, &meta) {
             return false;
@@ -111,7 +123,11 @@ impl Channels {
         if is_shared {
             return shared.put(id, meta, &self.bounds);
         }
-        for peer in self.peers.values_mut().filter(|peer| peer.watched.contains(&id.topic)) {
+        for peer in self
+            .peers
+            .values_mut()
+            .filter(|peer| peer.watched.contains(&id.topic))
+        {
             peer.sent.put(id.clone(), meta.clone(), &self.bounds);
         }
         self.entries.insert((id.topic, id.key, id.track), meta);
@@ -119,10 +135,14 @@ impl Channels {
     }
 
     pub fn remove(&mut self, id: EntryId, shared: &mut Own) {
-        let removed = self.entries.remove(&(id.topic.clone(), id.key.clone(), id.track));
+        let removed = self
+            .entries
+            .remove(&(id.topic.clone(), id.key.clone(), id.track));
         if removed.is_some() || shared.state().get(&id).is_some() {
             self.summary(&id.topic).count -= 1;
-            self.peers.values_mut().for_each(|peer| peer.sent.remove(id.clone(), &self.bounds));
+            self.peers
+                .values_mut()
+                .for_each(|peer| peer.sent.remove(id.clone(), &self.bounds));
             shared.remove(id, &self.bounds);
         }
     }
@@ -135,7 +155,11 @@ impl Channels {
     pub fn summarize(&mut self, shared: &mut Own) {
         for topic in std::mem::take(&mut self.changed) {
             let id = EntryId::new(&SUMMARIES, &topic, 0);
-            if let Some(meta) = self.summaries.get(&topic).and_then(|summary| summary.meta()) {
+            if let Some(meta) = self
+                .summaries
+                .get(&topic)
+                .and_then(|summary| summary.meta())
+            {
                 shared.put(id, meta, &self.bounds);
             } else {
                 self.summaries.remove(&topic);
@@ -164,8 +188,15 @@ impl Channels {
     pub fn up(&mut self, node: &NodeKey, origin: u16) {
         let sent = Own::starting_at(self.first_version);
         let received = Replica::new(node.clone(), origin);
-        self.peers
-            .insert(node.name.clone(), Peer { sent, received, watched: BTreeSet::new(), is_older: false });
+        self.peers.insert(
+            node.name.clone(),
+            Peer {
+                sent,
+                received,
+                watched: BTreeSet::new(),
+                is_older: false,
+            },
+        );
     }
 
     pub fn reset(&self, node: &NodeKey, out: &mut Outcome) {
@@ -175,7 +206,9 @@ impl Channels {
     }
 
     pub fn down(&mut self, node: &NodeKey, out: &mut Outcome) {
-        let Some(peer) = self.peers.remove(&node.name) else { return };
+        let Some(peer) = self.peers.remove(&node.name) else {
+            return;
+        };
         if peer.sent.version() > 0 {
             self.first_version = self.first_version.max(peer.sent.version() + 1);
         }
@@ -184,7 +217,9 @@ impl Channels {
 
     /// Sends all entries to all nodes from now on, for as long as the older `node` is up.
     pub fn note_older(&mut self, node: &NodeKey, shared: &mut Own) {
-        let Some(older) = self.peers.get_mut(&node.name) else { return };
+        let Some(older) = self.peers.get_mut(&node.name) else {
+            return;
+        };
         older.is_older = true;
         for ((topic, key, track), meta) in self.entries.clone() {
             self.put(EntryId { key, track, topic }, meta, shared);
@@ -193,9 +228,14 @@ impl Channels {
 
     /// Starts or stops sending a channel's entries, as a peer's summary asks.
     pub fn note_summary(&mut self, node: &NodeKey, change: Change) {
-        let Some(peer) = self.peers.get_mut(&node.name) else { return };
+        let Some(peer) = self.peers.get_mut(&node.name) else {
+            return;
+        };
         let topic = change.id.key;
-        let summary: Summary = change.meta.and_then(|meta| meta.fields.parse().ok()).unwrap_or_default();
+        let summary: Summary = change
+            .meta
+            .and_then(|meta| meta.fields.parse().ok())
+            .unwrap_or_default();
         let has_changed = if summary.is_watching {
             peer.watched.insert(topic.clone())
         } else {
@@ -217,16 +257,35 @@ impl Channels {
 
     /// `shared` has the entries that this peer sends to all nodes.
     pub fn receive(&mut self, from: &NodeKey, message: Message, shared: &State, out: &mut Outcome) {
-        let Some(peer) = self.peers.get_mut(&from.name) else { return };
-        let mut inner = Outcome { counts: out.counts, ..Outcome::default() };
-        super::handle(message, &mut peer.sent, &mut peer.received, &self.bounds, &mut inner);
+        let Some(peer) = self.peers.get_mut(&from.name) else {
+            return;
+        };
+        let mut inner = Outcome {
+            counts: out.counts,
+            ..Outcome::default()
+        };
+        super::handle(
+            message,
+            &mut peer.sent,
+            &mut peer.received,
+            &self.bounds,
+            &mut inner,
+        );
         peer.send(inner.messages.into_iter().map(|(_, message)| message), out);
         // An entry that has moved there has not left.
-        out.changes.extend(inner.changes.into_iter().filter(|change| shared.get(&change.id).is_none()));
+        out.changes.extend(
+            inner
+                .changes
+                .into_iter()
+                .filter(|change| shared.get(&change.id).is_none()),
+        );
         out.counts = inner.counts;
     }
 
     pub fn remote_entries(&self) -> usize {
-        self.peers.values().map(|peer| peer.received.state().len()).sum()
+        self.peers
+            .values()
+            .map(|peer| peer.received.state().len())
+            .sum()
     }
 }

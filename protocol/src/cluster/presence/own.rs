@@ -59,7 +59,10 @@ impl Own {
 
     /// No entries, at a version that has been sent.
     pub fn starting_at(version: u64) -> Self {
-        let mut own = Self { told: version, ..Self::new(0) };
+        let mut own = Self {
+            told: version,
+            ..Self::new(0)
+        };
         own.state.set_version(version);
         own
     }
@@ -92,7 +95,14 @@ impl Own {
             self.remove(id, bounds);
             return false;
         }
-        self.log(Change { id, meta: Some(meta) }, bytes, bounds);
+        self.log(
+            Change {
+                id,
+                meta: Some(meta),
+            },
+            bytes,
+            bounds,
+        );
         true
     }
 
@@ -107,7 +117,10 @@ impl Own {
     }
 
     fn log(&mut self, change: Change, bytes: usize, bounds: &Bounds) {
-        self.history.push_back(Logged { change: change.clone(), bytes_before: self.logged_bytes });
+        self.history.push_back(Logged {
+            change: change.clone(),
+            bytes_before: self.logged_bytes,
+        });
         self.logged_bytes += u64::try_from(bytes).unwrap_or(u64::MAX);
         self.state.apply(change);
         self.trim_history(bounds.history_bytes_max);
@@ -120,7 +133,9 @@ impl Own {
     }
 
     fn history_bytes(&self) -> u64 {
-        self.history.front().map_or(0, |oldest| self.logged_bytes - oldest.bytes_before)
+        self.history
+            .front()
+            .map_or(0, |oldest| self.logged_bytes - oldest.bytes_before)
     }
 
     /// The version before the oldest change in the history.
@@ -138,11 +153,19 @@ impl Own {
     pub fn news(&mut self, bounds: &Bounds, wanted: bool) -> Vec<Message> {
         let from = self.told.max(self.history_from());
         self.told = self.version();
-        if wanted { self.runs(from, bounds, usize::MAX) } else { Vec::new() }
+        if wanted {
+            self.runs(from, bounds, usize::MAX)
+        } else {
+            Vec::new()
+        }
     }
 
     pub fn digest(&self) -> Message {
-        Message::Digest { version: self.state.version(), hash: self.state.hash(), knows_channels: true }
+        Message::Digest {
+            version: self.state.version(),
+            hash: self.state.hash(),
+            knows_channels: true,
+        }
     }
 
     /// Responds to a request for the changes after a version.
@@ -152,7 +175,8 @@ impl Own {
         }
         let is_less = |first: &Logged| {
             let bytes = self.logged_bytes - first.bytes_before;
-            bytes <= u64::try_from(self.state.bytes().max(bounds.piece_bytes_max)).unwrap_or(u64::MAX)
+            bytes
+                <= u64::try_from(self.state.bytes().max(bounds.piece_bytes_max)).unwrap_or(u64::MAX)
         };
         if after >= self.history_from() && self.logged_after(after).next().is_some_and(is_less) {
             return self.runs(after, bounds, bounds.answer_pieces_max);
@@ -175,7 +199,12 @@ impl Own {
                 break;
             }
             let rest = Rest::of(logged.peek().is_some(), runs.len() + 1 == runs_max);
-            runs.push(Message::Changes { from, count, rest, run });
+            runs.push(Message::Changes {
+                from,
+                count,
+                rest,
+                run,
+            });
             from += count;
         }
         runs
@@ -191,7 +220,11 @@ impl Own {
             _ => PinnedSnapshot {
                 version: self.version(),
                 hash: self.state.hash(),
-                entries: self.state.iter().map(|(id, meta)| (id.clone(), meta.clone())).collect(),
+                entries: self
+                    .state
+                    .iter()
+                    .map(|(id, meta)| (id.clone(), meta.clone()))
+                    .collect(),
                 unused: 0,
             },
         };
@@ -199,8 +232,17 @@ impl Own {
         let pieces = frozen.pieces(usize::try_from(at).unwrap_or(usize::MAX), bounds);
         // Drop the snapshot after its last piece, so the next peer gets a fresh one. A peer in mid-transfer can
         // continue if nothing has changed.
-        let is_done = matches!(pieces.last(), None | Some(Message::Piece { rest: Rest::Nothing, .. }));
-        self.frozen = (!is_done).then_some(PinnedSnapshot { unused: 0, ..frozen });
+        let is_done = matches!(
+            pieces.last(),
+            None | Some(Message::Piece {
+                rest: Rest::Nothing,
+                ..
+            })
+        );
+        self.frozen = (!is_done).then_some(PinnedSnapshot {
+            unused: 0,
+            ..frozen
+        });
         pieces
     }
 

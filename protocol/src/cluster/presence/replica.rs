@@ -84,11 +84,23 @@ impl Replica {
 
     pub fn receive(&mut self, message: Message, bounds: &Bounds, out: &mut Outcome) {
         match message {
-            Message::Changes { from, count, rest, run } => {
+            Message::Changes {
+                from,
+                count,
+                rest,
+                run,
+            } => {
                 self.changes(from, Part { count, rest, run }, bounds, out);
             }
             Message::Digest { version, hash, .. } => self.digest(version, hash, bounds, out),
-            Message::Piece { version, hash, at, count, rest, run } => {
+            Message::Piece {
+                version,
+                hash,
+                at,
+                count,
+                rest,
+                run,
+            } => {
                 self.piece(version, hash, at, Part { count, rest, run }, bounds, out);
             }
             Message::Tell(tell) => {
@@ -104,9 +116,17 @@ impl Replica {
     pub fn ask(&mut self, out: &mut Outcome) {
         self.asked = true;
         let wanted = match &self.gathering {
-            Some(gathering) => Message::WholeWanted { version: gathering.version, at: gathering.at },
-            None if self.diverged => Message::WholeWanted { version: self.state.version(), at: 0 },
-            None => Message::Wanted { after: self.state.version() },
+            Some(gathering) => Message::WholeWanted {
+                version: gathering.version,
+                at: gathering.at,
+            },
+            None if self.diverged => Message::WholeWanted {
+                version: self.state.version(),
+                at: 0,
+            },
+            None => Message::Wanted {
+                after: self.state.version(),
+            },
         };
         match wanted {
             Message::Wanted { .. } => out.counts.asked_for_changes += 1,
@@ -145,7 +165,11 @@ impl Replica {
                 self.apply(change, bounds, out);
             }
             self.progressed = true;
-            if self.gathering.as_ref().is_some_and(|gathering| gathering.version <= self.state.version()) {
+            if self
+                .gathering
+                .as_ref()
+                .is_some_and(|gathering| gathering.version <= self.state.version())
+            {
                 self.gathering = None;
             }
         }
@@ -166,7 +190,8 @@ impl Replica {
         let fits = change.meta.as_ref().is_none_or(|meta| {
             let freed = known.map_or(0, |known| entry_bytes(&change.id, known));
             self.state.len() < bounds.entries_max + usize::from(known.is_some())
-                && self.state.bytes() - freed + entry_bytes(&change.id, meta) <= bounds.entries_bytes_max
+                && self.state.bytes() - freed + entry_bytes(&change.id, meta)
+                    <= bounds.entries_bytes_max
         });
         if fits {
             out.changes.push(change.clone());
@@ -176,7 +201,10 @@ impl Replica {
         self.incomplete = true;
         out.counts.entries_refused += 1;
         if known.is_some() {
-            let gone = Change { id: change.id, meta: None };
+            let gone = Change {
+                id: change.id,
+                meta: None,
+            };
             out.changes.push(gone.clone());
             self.state.apply(gone);
         } else {
@@ -207,16 +235,38 @@ impl Replica {
         }
     }
 
-    fn piece(&mut self, version: u64, hash: u64, at: u64, part: Part, bounds: &Bounds, out: &mut Outcome) {
+    fn piece(
+        &mut self,
+        version: u64,
+        hash: u64,
+        at: u64,
+        part: Part,
+        bounds: &Bounds,
+        out: &mut Outcome,
+    ) {
         if version < self.state.version() || (version == self.state.version() && !self.diverged) {
             return;
         }
-        if self.gathering.as_ref().is_none_or(|gathering| gathering.version < version) && at == 0 {
+        if self
+            .gathering
+            .as_ref()
+            .is_none_or(|gathering| gathering.version < version)
+            && at == 0
+        {
             let state = State::new(self.node.incarnation);
-            self.gathering = Some(Gathering { version, hash, at: 0, state, incomplete: false });
+            self.gathering = Some(Gathering {
+                version,
+                hash,
+                at: 0,
+                state,
+                incomplete: false,
+            });
         }
-        let expected = |gathering: &&mut Gathering| gathering.version == version && gathering.at == at;
-        let Some(gathering) = self.gathering.as_mut().filter(expected) else { return };
+        let expected =
+            |gathering: &&mut Gathering| gathering.version == version && gathering.at == at;
+        let Some(gathering) = self.gathering.as_mut().filter(expected) else {
+            return;
+        };
         let Ok(entries) = wire::read(&part.run, part.count, self.origin, bounds) else {
             out.counts.malformed += 1;
             return;
@@ -224,7 +274,11 @@ impl Replica {
         for Change { id, meta } in entries {
             let Some(mut meta) = meta else { continue };
             // Share the allocation of an unchanged entry.
-            if let Some(known) = self.state.get(&id).filter(|known| known.phx_ref == meta.phx_ref) {
+            if let Some(known) = self
+                .state
+                .get(&id)
+                .filter(|known| known.phx_ref == meta.phx_ref)
+            {
                 meta = known.clone();
             }
             if gathering.state.len() < bounds.entries_max
@@ -247,7 +301,14 @@ impl Replica {
 
     /// Applies a complete snapshot.
     fn take_effect(&mut self, out: &mut Outcome) {
-        let Some(Gathering { version, hash, mut state, incomplete, .. }) = self.gathering.take() else {
+        let Some(Gathering {
+            version,
+            hash,
+            mut state,
+            incomplete,
+            ..
+        }) = self.gathering.take()
+        else {
             return;
         };
         if !incomplete && state.hash() != hash {
@@ -257,7 +318,11 @@ impl Replica {
         }
         state.set_version(version);
         // Where the replica and the writer differ at one version, the writer is right.
-        out.changes.extend(if self.diverged { self.state.replace(state) } else { self.state.merge(state) });
+        out.changes.extend(if self.diverged {
+            self.state.replace(state)
+        } else {
+            self.state.merge(state)
+        });
         self.diverged = false;
         self.incomplete = incomplete;
         // Changes pushed during the transfer could not be applied, so request them.
@@ -266,7 +331,10 @@ impl Replica {
 
     fn tell(&mut self, tell: Tell, bounds: &Bounds, out: &mut Outcome) {
         let names = [&tell.topic, &tell.key, &tell.event];
-        if names.iter().any(|name| name.is_empty() || name.len() > bounds.name_bytes_max) {
+        if names
+            .iter()
+            .any(|name| name.is_empty() || name.len() > bounds.name_bytes_max)
+        {
             out.counts.malformed += 1;
         } else if tell.after <= self.state.version() {
             out.tells.push(tell);
@@ -279,7 +347,10 @@ impl Replica {
     }
 
     fn release_tells(&mut self, out: &mut Outcome) {
-        while let Some(tell) = self.tells.pop_front_if(|tell| tell.after <= self.state.version()) {
+        while let Some(tell) = self
+            .tells
+            .pop_front_if(|tell| tell.after <= self.state.version())
+        {
             self.tells_bytes -= tell.bytes();
             out.tells.push(tell);
         }

@@ -25,7 +25,11 @@ pub struct EntryId {
 impl EntryId {
     #[must_use]
     pub fn new(topic: &SmolStr, key: &SmolStr, track: TrackId) -> Self {
-        Self { key: key.clone(), track, topic: topic.clone() }
+        Self {
+            key: key.clone(),
+            track,
+            topic: topic.clone(),
+        }
     }
 }
 
@@ -50,7 +54,10 @@ pub struct State {
 impl State {
     #[must_use]
     pub fn new(incarnation: u64) -> Self {
-        Self { incarnation, ..Self::default() }
+        Self {
+            incarnation,
+            ..Self::default()
+        }
     }
 
     #[must_use]
@@ -109,13 +116,24 @@ impl State {
 
     /// Adopts `other` unconditionally and returns the changes.
     pub(super) fn replace(&mut self, other: Self) -> Vec<Change> {
-        let gone = self.entries.keys().filter(|id| !other.entries.contains_key(*id));
-        let gone = gone.map(|id| Change { id: id.clone(), meta: None });
+        let gone = self
+            .entries
+            .keys()
+            .filter(|id| !other.entries.contains_key(*id));
+        let gone = gone.map(|id| Change {
+            id: id.clone(),
+            meta: None,
+        });
         let is_news = |(id, meta): &(&EntryId, &Arc<Meta>)| {
-            self.entries.get(*id).is_none_or(|known| known.phx_ref != meta.phx_ref)
+            self.entries
+                .get(*id)
+                .is_none_or(|known| known.phx_ref != meta.phx_ref)
         };
         let news = other.entries.iter().filter(is_news);
-        let news = news.map(|(id, meta)| Change { id: id.clone(), meta: Some(meta.clone()) });
+        let news = news.map(|(id, meta)| Change {
+            id: id.clone(),
+            meta: Some(meta.clone()),
+        });
         let changes = gone.chain(news).collect();
         *self = other;
         changes
@@ -149,8 +167,12 @@ impl State {
 
 /// Approximate memory used by an entry.
 pub(super) fn entry_bytes(id: &EntryId, meta: &Meta) -> usize {
-    let capabilities: usize =
-        meta.facts.capabilities.iter().map(|text| text.len() + size_of::<String>()).sum();
+    let capabilities: usize = meta
+        .facts
+        .capabilities
+        .iter()
+        .map(|text| text.len() + size_of::<String>())
+        .sum();
     ENTRY_BYTES
         + id.topic.len()
         + id.key.len()
@@ -163,5 +185,10 @@ fn entry_hash(id: &EntryId, meta: &Meta) -> u64 {
     const END: u8 = 0xff;
     let track = track_number(id.track).to_be_bytes();
     let texts = [&id.topic, &id.key, &meta.phx_ref];
-    hash(texts.into_iter().flat_map(|text| text.bytes().chain([END])).chain(track))
+    hash(
+        texts
+            .into_iter()
+            .flat_map(|text| text.bytes().chain([END]))
+            .chain(track),
+    )
 }

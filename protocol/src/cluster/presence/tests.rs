@@ -20,11 +20,18 @@ pub(super) const BOUNDS: Bounds = Bounds {
 };
 
 pub(super) fn key_of(name: &str, incarnation: u64) -> NodeKey {
-    NodeKey { name: name.into(), incarnation }
+    NodeKey {
+        name: name.into(),
+        incarnation,
+    }
 }
 
 pub(super) fn meta(number: u64, phx_ref: &str, fields: &str) -> Arc<Meta> {
-    let facts = Facts { capabilities: vec!["code".into()], reputation: 2.5, ..Facts::default() };
+    let facts = Facts {
+        capabilities: vec!["code".into()],
+        reputation: 2.5,
+        ..Facts::default()
+    };
     Arc::new(Meta {
         id: number,
         phx_ref: phx_ref.into(),
@@ -52,7 +59,10 @@ impl Pair {
     /// Two nodes. The first has these entries before the second is up.
     fn new(bounds: Bounds, entries: u64) -> Self {
         let names = [key_of("a", 1), key_of("b", 1)];
-        let nodes = [Replicas::new(&names[0], bounds), Replicas::new(&names[1], bounds)];
+        let nodes = [
+            Replicas::new(&names[0], bounds),
+            Replicas::new(&names[1], bounds),
+        ];
         let mut pair = Self {
             names,
             nodes,
@@ -61,7 +71,9 @@ impl Pair {
             counts: Counts::default(),
             messages: 0,
         };
-        pair.nodes.iter_mut().for_each(|node| node.record(std::iter::empty()));
+        pair.nodes
+            .iter_mut()
+            .for_each(|node| node.record(std::iter::empty()));
         (0..entries).for_each(|n| pair.put(n));
         for (from, to) in [(0, 1), (1, 0)] {
             let name = pair.names[to].clone();
@@ -72,7 +84,10 @@ impl Pair {
 
     fn put(&mut self, n: u64) {
         let text = format!("{{\"n\":{n},\"text\":\"{}\"}}", "x".repeat(60));
-        self.nodes[0].put(id("t", &format!("k{n}"), n), meta(n, &format!("r{n}"), &text));
+        self.nodes[0].put(
+            id("t", &format!("k{n}"), n),
+            meta(n, &format!("r{n}"), &text),
+        );
     }
 
     /// Lets a node do something, and both all that follows from it.
@@ -128,9 +143,14 @@ impl Pair {
 
 /// What a state holds, whoever knows it.
 pub(super) fn read(state: &State) -> Vec<(EntryId, SmolStr)> {
-    let plain =
-        |id: &EntryId| EntryId { track: crate::agents::presence::track_number(id.track), ..id.clone() };
-    state.iter().map(|(id, meta)| (plain(id), meta.phx_ref.clone())).collect()
+    let plain = |id: &EntryId| EntryId {
+        track: crate::agents::presence::track_number(id.track),
+        ..id.clone()
+    };
+    state
+        .iter()
+        .map(|(id, meta)| (plain(id), meta.phx_ref.clone()))
+        .collect()
 }
 
 #[test]
@@ -145,7 +165,12 @@ fn a_new_peer_gets_all_entries_and_then_changes() {
     pair.push();
     assert_eq!(pair.known(), pair.truth());
     assert_eq!(pair.messages, before + 1, "three changes are one message");
-    let (_, taken) = pair.nodes[1].of(&pair.names[0]).unwrap().iter().next().unwrap();
+    let (_, taken) = pair.nodes[1]
+        .of(&pair.names[0])
+        .unwrap()
+        .iter()
+        .next()
+        .unwrap();
     assert_eq!(taken.id, track_id(1, 0));
     assert_eq!(taken.phx_ref_prev.as_deref(), Some("before"));
     assert_eq!(taken.facts.capabilities, ["code"]);
@@ -168,14 +193,21 @@ fn what_was_missed_comes_from_the_history_and_all_entries_where_it_does_not_reac
         pair.digest();
         assert_eq!(pair.known(), pair.truth());
         assert_eq!(pair.counts.asked_for_all.min(1), whole, "{missed}");
-        assert_eq!(pair.changes.len(), usize::try_from(missed).unwrap(), "only what is new is told");
+        assert_eq!(
+            pair.changes.len(),
+            usize::try_from(missed).unwrap(),
+            "only what is new is told"
+        );
     }
 }
 
 /// A peer gets a state that is not older than its question, even if another peer asked before.
 #[test]
 fn all_entries_are_those_of_now() {
-    let bounds = Bounds { history_bytes_max: 3_000, ..BOUNDS };
+    let bounds = Bounds {
+        history_bytes_max: 3_000,
+        ..BOUNDS
+    };
     let mut pair = Pair::new(bounds, 100);
     assert!(pair.counts.asked_for_changes > 0);
     (0..5).for_each(|n| pair.nodes[0].remove(id("t", &format!("k{n}"), n)));
@@ -190,7 +222,10 @@ fn all_entries_are_those_of_now() {
         assert_eq!(to, me);
         let mut answer = Outcome::default();
         pair.nodes[0].receive(&name, message, &mut answer);
-        answer.messages.into_iter().for_each(|(_, message)| third.receive(&me, message, &mut out));
+        answer
+            .messages
+            .into_iter()
+            .for_each(|(_, message)| third.receive(&me, message, &mut out));
     }
     assert_eq!(out.changes.len(), 95, "nobody comes who has gone already");
     assert_eq!(read(third.of(&me).unwrap()), pair.truth());
@@ -199,7 +234,13 @@ fn all_entries_are_those_of_now() {
 #[test]
 fn a_divergence_without_a_gap_is_found_and_mended() {
     // The history does not reach back: a state of the writer is kept that is too old to mend what follows.
-    let mut pair = Pair::new(Bounds { history_bytes_max: 3_000, ..BOUNDS }, 50);
+    let mut pair = Pair::new(
+        Bounds {
+            history_bytes_max: 3_000,
+            ..BOUNDS
+        },
+        50,
+    );
     assert!(pair.counts.asked_for_all + pair.counts.asked_for_changes > 0);
     let name = pair.names[0].clone();
     // A change that the writer never made, and one it did that was left out.
@@ -207,11 +248,19 @@ fn a_divergence_without_a_gap_is_found_and_mended() {
     let mut writer = wire::Writer::default();
     assert!(writer.add(&forged, Some(&meta(1, "x", "{}")), &BOUNDS));
     let (count, run) = writer.end();
-    let message = Message::Changes { from: 50, count, rest: Rest::Nothing, run };
+    let message = Message::Changes {
+        from: 50,
+        count,
+        rest: Rest::Nothing,
+        run,
+    };
     pair.nodes[1].receive(&name, message, &mut Outcome::default());
     pair.put(50);
     pair.nodes[0].push(&mut Outcome::default());
-    assert_eq!(pair.nodes[0].own().version(), pair.nodes[1].of(&name).unwrap().version());
+    assert_eq!(
+        pair.nodes[0].own().version(),
+        pair.nodes[1].of(&name).unwrap().version()
+    );
     assert_ne!(pair.known(), pair.truth());
     pair.digest();
     assert_eq!(pair.known(), pair.truth());
@@ -228,9 +277,15 @@ fn more_entries_than_may_be_are_refused_and_come_when_there_is_room() {
     let before = pair.messages;
     pair.digest();
     pair.digest();
-    assert_eq!(pair.messages, before + 4, "nothing but digests: it does not ask again and again");
+    assert_eq!(
+        pair.messages,
+        before + 4,
+        "nothing but digests: it does not ask again and again"
+    );
     pair.changes.clear();
-    (0..30).step_by(2).for_each(|n| pair.nodes[0].remove(id("t", &format!("k{n}"), n)));
+    (0..30)
+        .step_by(2)
+        .for_each(|n| pair.nodes[0].remove(id("t", &format!("k{n}"), n)));
     pair.push();
     assert!(pair.changes.len() < 15, "those that never came do not go");
     pair.digest();
@@ -239,7 +294,11 @@ fn more_entries_than_may_be_are_refused_and_come_when_there_is_room() {
     bounds.entries_bytes_max = 2_000;
     let pair = Pair::new(bounds, 30);
     let known = pair.nodes[1].of(&pair.names[0]).unwrap();
-    assert!(known.bytes() <= 2_000 && known.len() > 2, "{} bytes", known.bytes());
+    assert!(
+        known.bytes() <= 2_000 && known.len() > 2,
+        "{} bytes",
+        known.bytes()
+    );
 }
 
 #[test]
@@ -286,10 +345,19 @@ fn a_higher_incarnation_replaces_and_an_older_one_is_ignored() {
     pair.nodes[1].up(&key_of("a", 2), &mut out);
     assert_eq!(out.changes.len(), 5, "all of the old one leaves at once");
     assert!(out.changes.iter().all(|change| change.meta.is_none()));
-    assert_eq!(out.messages.len(), 2, "the new one learns at once where this one stands, and is asked");
-    for message in
-        [Message::Digest { version: 9, hash: 9, knows_channels: true }, Message::Wanted { after: 0 }]
-    {
+    assert_eq!(
+        out.messages.len(),
+        2,
+        "the new one learns at once where this one stands, and is asked"
+    );
+    for message in [
+        Message::Digest {
+            version: 9,
+            hash: 9,
+            knows_channels: true,
+        },
+        Message::Wanted { after: 0 },
+    ] {
         let mut out = Outcome::default();
         pair.nodes[1].up(&key_of("a", 1), &mut out);
         pair.nodes[1].receive(&key_of("a", 1), message, &mut out);
@@ -324,8 +392,17 @@ fn what_is_not_as_it_must_be_is_refused_and_changes_nothing() {
     fn bytes<S: serde::Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(text.as_bytes())
     }
-    let good = Fields { f: "{}", s: 1.0, b: 1 };
-    let put = |t, k, n, r, c| Put { t, k, n, m: Some(Content { r, c }) };
+    let good = Fields {
+        f: "{}",
+        s: 1.0,
+        b: 1,
+    };
+    let put = |t, k, n, r, c| Put {
+        t,
+        k,
+        n,
+        m: Some(Content { r, c }),
+    };
     let long = "x".repeat(256);
     let cases = [
         (put("t", "k", 1, "r", Some(good.clone())), true),
@@ -334,10 +411,58 @@ fn what_is_not_as_it_must_be_is_refused_and_changes_nothing() {
         (put("t", "k", 1 << 48, "r", Some(good.clone())), false),
         (put("t", "k", 1, "", Some(good.clone())), false),
         (put("t", "k", 1, "r", None), false),
-        (put("t", "k", 1, "r", Some(Fields { f: "[]", ..good.clone() })), false),
-        (put("t", "k", 1, "r", Some(Fields { f: "{", ..good.clone() })), false),
-        (put("t", "k", 1, "r", Some(Fields { s: f64::NAN, ..good.clone() })), false),
-        (put("t", "k", 1, "r", Some(Fields { b: -1, ..good.clone() })), false),
+        (
+            put(
+                "t",
+                "k",
+                1,
+                "r",
+                Some(Fields {
+                    f: "[]",
+                    ..good.clone()
+                }),
+            ),
+            false,
+        ),
+        (
+            put(
+                "t",
+                "k",
+                1,
+                "r",
+                Some(Fields {
+                    f: "{",
+                    ..good.clone()
+                }),
+            ),
+            false,
+        ),
+        (
+            put(
+                "t",
+                "k",
+                1,
+                "r",
+                Some(Fields {
+                    s: f64::NAN,
+                    ..good.clone()
+                }),
+            ),
+            false,
+        ),
+        (
+            put(
+                "t",
+                "k",
+                1,
+                "r",
+                Some(Fields {
+                    b: -1,
+                    ..good.clone()
+                }),
+            ),
+            false,
+        ),
     ];
     for (n, (put, fits)) in cases.into_iter().enumerate() {
         let mut run = rmp_serde::to_vec_named(&put).unwrap();
@@ -350,11 +475,20 @@ fn what_is_not_as_it_must_be_is_refused_and_changes_nothing() {
             let name = pair.names[0].clone();
             pair.nodes[1].receive(
                 &name,
-                Message::Changes { from: 0, count: 1, rest: Rest::Nothing, run },
+                Message::Changes {
+                    from: 0,
+                    count: 1,
+                    rest: Rest::Nothing,
+                    run,
+                },
                 &mut out,
             );
             let taken = fits && cut == 0;
-            assert_eq!(out.counts.malformed, u64::from(!taken), "case {n}, cut {cut}");
+            assert_eq!(
+                out.counts.malformed,
+                u64::from(!taken),
+                "case {n}, cut {cut}"
+            );
             assert_eq!(pair.known().len(), usize::from(taken));
         }
     }
@@ -376,7 +510,11 @@ fn equal_content_is_shared() {
     let mut pair = Pair::new(BOUNDS, 0);
     let fields = format!("{{\"x\":\"{}\"}}", "y".repeat(1_000));
     let first = meta(1, "r1", &fields);
-    let second = Arc::new(Meta { id: 2, phx_ref: "r2".into(), ..(*first).clone() });
+    let second = Arc::new(Meta {
+        id: 2,
+        phx_ref: "r2".into(),
+        ..(*first).clone()
+    });
     pair.nodes[0].put(id("t", "k", 1), first);
     pair.nodes[0].put(id("u", "k", 2), second);
     let mut out = Outcome::default();
@@ -384,15 +522,24 @@ fn equal_content_is_shared() {
     assert!(out.messages[0].1.bytes() < 1_500);
     let name = pair.names[0].clone();
     pair.nodes[1].receive(&name, out.messages.remove(0).1, &mut Outcome::default());
-    let known: Vec<_> = pair.nodes[1].of(&name).unwrap().iter().map(|(_, meta)| meta.clone()).collect();
+    let known: Vec<_> = pair.nodes[1]
+        .of(&name)
+        .unwrap()
+        .iter()
+        .map(|(_, meta)| meta.clone())
+        .collect();
     assert!(Arc::ptr_eq(&known[0].facts, &known[1].facts));
-    assert_eq!(known[0].fields.bytes().as_ptr(), known[1].fields.bytes().as_ptr());
+    assert_eq!(
+        known[0].fields.bytes().as_ptr(),
+        known[1].fields.bytes().as_ptr()
+    );
 }
 
 #[test]
 fn what_changes_is_encoded_once_for_all_peers() {
     let mut pair = Pair::new(BOUNDS, 0);
-    (0..3).for_each(|n| pair.nodes[0].up(&key_of(&format!("more {n}"), 1), &mut Outcome::default()));
+    (0..3)
+        .for_each(|n| pair.nodes[0].up(&key_of(&format!("more {n}"), 1), &mut Outcome::default()));
     (0..40).for_each(|n| pair.put(n));
     let mut out = Outcome::default();
     pair.nodes[0].push(&mut out);
@@ -433,7 +580,10 @@ impl Life {
         let mut state = State::new(incarnation);
         for (n, (key, put)) in self.0.iter().take(version).enumerate() {
             let meta = put.then(|| meta(u64::from(*key), &format!("{incarnation}.{n}"), "{}"));
-            state.apply(Change { id: id("t", &format!("k{key}"), u64::from(*key)), meta });
+            state.apply(Change {
+                id: id("t", &format!("k{key}"), u64::from(*key)),
+                meta,
+            });
         }
         state
     }

@@ -109,14 +109,28 @@ struct Content<'a> {
 }
 
 fn said(reserved: &RestrictedVisibility) -> (String, Option<String>, String) {
-    let RestrictedVisibility { agent, owner, audience } = reserved;
-    (agent.to_string(), owner.map(|owner| owner.to_string()), audience.text())
+    let RestrictedVisibility {
+        agent,
+        owner,
+        audience,
+    } = reserved;
+    (
+        agent.to_string(),
+        owner.map(|owner| owner.to_string()),
+        audience.text(),
+    )
 }
 
-fn heard(agent: String, owner: Option<String>, audience: String) -> Result<RestrictedVisibility, Malformed> {
+fn heard(
+    agent: String,
+    owner: Option<String>,
+    audience: String,
+) -> Result<RestrictedVisibility, Malformed> {
     Ok(RestrictedVisibility {
         agent: agent.parse().map_err(|_| Malformed)?,
-        owner: owner.map(|owner| owner.parse().map_err(|_| Malformed)).transpose()?,
+        owner: owner
+            .map(|owner| owner.parse().map_err(|_| Malformed))
+            .transpose()?,
         audience: Audience::parse(&audience).ok_or(Malformed)?,
     })
 }
@@ -125,10 +139,13 @@ fn heard(agent: String, owner: Option<String>, audience: String) -> Result<Restr
 pub(super) fn reserved_bytes(facts: &Facts) -> usize {
     /// An id with its quotes and comma.
     const ID: usize = 40;
-    facts.reserved.as_ref().map_or(0, |reserved| match &reserved.audience {
-        Audience::Listed(agents) => ID * (agents.len() + 3),
-        _ => ID * 3,
-    })
+    facts
+        .reserved
+        .as_ref()
+        .map_or(0, |reserved| match &reserved.audience {
+            Audience::Listed(agents) => ID * (agents.len() + 3),
+            _ => ID * 3,
+        })
 }
 
 /// Upper bound on an entry's encoded size in a run.
@@ -137,7 +154,12 @@ pub(super) fn bytes_max_of(id: &EntryId, meta: &Meta) -> usize {
     const REST: usize = 96 + 2 * REF_BYTES_MAX;
     /// A MessagePack string header.
     const HEAD: usize = 5;
-    let capabilities: usize = meta.facts.capabilities.iter().map(|text| text.len() + HEAD).sum();
+    let capabilities: usize = meta
+        .facts
+        .capabilities
+        .iter()
+        .map(|text| text.len() + HEAD)
+        .sum();
     REST + id.topic.len()
         + id.key.len()
         + meta.fields.as_bytes().len()
@@ -164,7 +186,8 @@ impl Writer {
             meta: meta.map(|meta| self.wire_meta(meta)),
         };
         // Writing to a Vec cannot fail, and MessagePack can represent all these types.
-        let written = change.serialize(&mut rmp_serde::Serializer::new(&mut self.out).with_struct_map());
+        let written =
+            change.serialize(&mut rmp_serde::Serializer::new(&mut self.out).with_struct_map());
         if written.is_err() || (self.count > 0 && self.out.len() > bounds.piece_bytes_max) {
             self.out.truncate(before);
             return false;
@@ -180,19 +203,31 @@ impl Writer {
         let is_same = |last: &Arc<Meta>| last.fields == meta.fields && last.facts == meta.facts;
         let content = (!self.last.as_ref().is_some_and(is_same)).then(|| Content {
             fields: meta.fields.clone(),
-            capabilities: meta.facts.capabilities.iter().map(|text| text.as_str().into()).collect(),
+            capabilities: meta
+                .facts
+                .capabilities
+                .iter()
+                .map(|text| text.as_str().into())
+                .collect(),
             reputation: meta.facts.reputation,
             base_price_micros: meta.facts.base_price.micros(),
             reserved: meta.facts.reserved.as_ref().map(said),
         });
         let (phx_ref, phx_ref_prev) = (meta.phx_ref.clone(), meta.phx_ref_prev.clone());
-        WireMeta { phx_ref, phx_ref_prev, content }
+        WireMeta {
+            phx_ref,
+            phx_ref_prev,
+            content,
+        }
     }
 
     /// Finishes the run. Returns its change count and the run.
     pub fn end(&mut self) -> (u64, Run) {
         self.last = None;
-        (std::mem::take(&mut self.count), Run(std::mem::take(&mut self.out).into()))
+        (
+            std::mem::take(&mut self.count),
+            Run(std::mem::take(&mut self.out).into()),
+        )
     }
 }
 
@@ -202,7 +237,9 @@ pub(super) struct Malformed;
 
 /// Wraps a message as bytes, so that decoding a message never recurses.
 pub(super) fn wrap(message: &Message) -> Message {
-    Message::Channels(Run(rmp_serde::to_vec_named(message).unwrap_or_default().into()))
+    Message::Channels(Run(rmp_serde::to_vec_named(message)
+        .unwrap_or_default()
+        .into()))
 }
 
 pub(super) fn unwrap(run: &Run) -> Result<Message, Malformed> {
@@ -210,14 +247,21 @@ pub(super) fn unwrap(run: &Run) -> Result<Message, Malformed> {
 }
 
 /// Decodes a run of `count` changes. `origin` is the peer's local number.
-pub(super) fn read(run: &Run, count: u64, origin: u16, bounds: &Bounds) -> Result<Vec<Change>, Malformed> {
+pub(super) fn read(
+    run: &Run,
+    count: u64,
+    origin: u16,
+    bounds: &Bounds,
+) -> Result<Vec<Change>, Malformed> {
     let mut reader = rmp_serde::Deserializer::from_read_ref(&run.0);
     let mut last: Option<(Json, Arc<Facts>)> = None;
     let mut changes: Vec<Change> = Vec::new();
     for _ in 0..count {
         let change = WireChange::deserialize(&mut reader).map_err(|_| Malformed)?;
         let names = [&change.topic, &change.key];
-        if names.iter().any(|name| name.is_empty() || name.len() > bounds.name_bytes_max)
+        if names
+            .iter()
+            .any(|name| name.is_empty() || name.len() > bounds.name_bytes_max)
             || track_number(change.number) != change.number
         {
             return Err(Malformed);
@@ -227,7 +271,11 @@ pub(super) fn read(run: &Run, count: u64, origin: u16, bounds: &Bounds) -> Resul
             None => None,
             Some(meta) => {
                 let refs = [Some(&meta.phx_ref), meta.phx_ref_prev.as_ref()];
-                if refs.into_iter().flatten().any(|text| text.is_empty() || text.len() > REF_BYTES_MAX) {
+                if refs
+                    .into_iter()
+                    .flatten()
+                    .any(|text| text.is_empty() || text.len() > REF_BYTES_MAX)
+                {
                     return Err(Malformed);
                 }
                 if let Some(content) = meta.content {
@@ -235,7 +283,13 @@ pub(super) fn read(run: &Run, count: u64, origin: u16, bounds: &Bounds) -> Resul
                 }
                 let (fields, facts) = last.clone().ok_or(Malformed)?;
                 let (phx_ref, phx_ref_prev) = (meta.phx_ref, meta.phx_ref_prev);
-                Some(Arc::new(Meta { id: track, phx_ref, phx_ref_prev, fields, facts }))
+                Some(Arc::new(Meta {
+                    id: track,
+                    phx_ref,
+                    phx_ref_prev,
+                    fields,
+                    facts,
+                }))
             }
         };
         // One connection's entries on several topics share their content and key.
@@ -243,7 +297,14 @@ pub(super) fn read(run: &Run, count: u64, origin: u16, bounds: &Bounds) -> Resul
             Some(before) if before.id.key == change.key => before.id.key.clone(),
             _ => change.key,
         };
-        changes.push(Change { id: EntryId { key, track, topic: change.topic }, meta });
+        changes.push(Change {
+            id: EntryId {
+                key,
+                track,
+                topic: change.topic,
+            },
+            meta,
+        });
     }
     Ok(changes)
 }
@@ -258,9 +319,16 @@ impl Content<'_> {
         }
         let base_price = Amount::from_micros(self.base_price_micros).ok_or(Malformed)?;
         let capabilities = self.capabilities.into_iter().map(Cow::into_owned).collect();
-        let reserved =
-            self.reserved.map(|(agent, owner, audience)| heard(agent, owner, audience)).transpose()?;
-        let facts = Facts { capabilities, reputation: self.reputation, base_price, reserved };
+        let reserved = self
+            .reserved
+            .map(|(agent, owner, audience)| heard(agent, owner, audience))
+            .transpose()?;
+        let facts = Facts {
+            capabilities,
+            reputation: self.reputation,
+            base_price,
+            reserved,
+        };
         Ok((self.fields, Arc::new(facts)))
     }
 }

@@ -8,11 +8,21 @@ use super::*;
 use crate::base::node_key::NodeKey;
 use crate::cluster::frame::PROTOCOL_VERSION;
 
-const BOUNDS: Bounds = Bounds { outbox_bytes_max: 4_096, window_bytes_max: 600, message_bytes_max: 1_024 };
-const RELIABLE: Carrier = Carrier { id: 1, reliable: true };
+const BOUNDS: Bounds = Bounds {
+    outbox_bytes_max: 4_096,
+    window_bytes_max: 600,
+    message_bytes_max: 1_024,
+};
+const RELIABLE: Carrier = Carrier {
+    id: 1,
+    reliable: true,
+};
 
 fn wire(out: &Outgoing) -> Frame {
-    let key = NodeKey { name: "n".into(), incarnation: 1 };
+    let key = NodeKey {
+        name: "n".into(),
+        incarnation: 1,
+    };
     let header = Header {
         version: PROTOCOL_VERSION,
         cluster: "c".into(),
@@ -49,7 +59,9 @@ fn pair() -> (Session, Session) {
 }
 
 fn texts(items: Items) -> Vec<String> {
-    items.map(|item| String::from_utf8(item.to_vec()).unwrap()).collect()
+    items
+        .map(|item| String::from_utf8(item.to_vec()).unwrap())
+        .collect()
 }
 
 #[test]
@@ -63,7 +75,11 @@ fn many_messages_leave_in_one_frame_within_the_window() {
         frames.push(out);
     }
     let bytes: usize = frames.iter().map(|out| out.items.len()).sum();
-    assert!(bytes <= BOUNDS.window_bytes_max && frames.len() < 5, "{bytes} bytes, {} frames", frames.len());
+    assert!(
+        bytes <= BOUNDS.window_bytes_max && frames.len() < 5,
+        "{bytes} bytes, {} frames",
+        frames.len()
+    );
     let mut got = Vec::new();
     for out in frames {
         got.extend(texts(b.receive(wire(&out)).items));
@@ -71,7 +87,9 @@ fn many_messages_leave_in_one_frame_within_the_window() {
     while got.len() < 100 {
         assert!(b.has_pending_ack());
         a.receive(wire(&b.bare()));
-        let out = a.poll(0, RELIABLE).expect("an acknowledgement opens the window");
+        let out = a
+            .poll(0, RELIABLE)
+            .expect("an acknowledgement opens the window");
         got.extend(texts(b.receive(wire(&out)).items));
     }
     let wanted: Vec<String> = (0..100).map(|n| format!("message {n:03}")).collect();
@@ -84,16 +102,55 @@ fn another_carrier_repeats_what_is_not_acknowledged_and_nothing_arrives_twice() 
     a.push("one".into(), 2).unwrap();
     let out = a.poll(0, RELIABLE).unwrap();
     assert_eq!(texts(b.receive(wire(&out)).items), ["one"]);
-    assert_eq!(a.poll(10_000, RELIABLE), None, "a reliable carrier is trusted");
-    let again = a.poll(0, Carrier { id: 2, reliable: false }).unwrap();
+    assert_eq!(
+        a.poll(10_000, RELIABLE),
+        None,
+        "a reliable carrier is trusted"
+    );
+    let again = a
+        .poll(
+            0,
+            Carrier {
+                id: 2,
+                reliable: false,
+            },
+        )
+        .unwrap();
     assert_eq!((again.number, again.items.clone()), (out.number, out.items));
     assert_eq!(b.receive(wire(&again)).items, Items::default());
     assert!(b.must_ack_now());
-    assert_eq!(a.poll(RETRY.first_ms - 1, Carrier { id: 2, reliable: false }), None);
-    assert!(a.poll(RETRY.first_ms, Carrier { id: 2, reliable: false }).is_some());
+    assert_eq!(
+        a.poll(
+            RETRY.first_ms - 1,
+            Carrier {
+                id: 2,
+                reliable: false
+            }
+        ),
+        None
+    );
+    assert!(
+        a.poll(
+            RETRY.first_ms,
+            Carrier {
+                id: 2,
+                reliable: false
+            }
+        )
+        .is_some()
+    );
     a.receive(wire(&b.bare()));
     assert_eq!((a.frames_in_flight(), a.waiting_bytes()), (0, 0));
-    assert_eq!(a.poll(99_999, Carrier { id: 2, reliable: false }), None);
+    assert_eq!(
+        a.poll(
+            99_999,
+            Carrier {
+                id: 2,
+                reliable: false
+            }
+        ),
+        None
+    );
 }
 
 #[test]
@@ -115,7 +172,11 @@ fn too_much_waiting_resets_both_sides_once_and_they_go_on() {
     let received = b.receive(wire(&a.poll(0, RELIABLE).unwrap()));
     assert!(received.reset);
     assert_eq!(texts(received.items), ["after"]);
-    assert_eq!(b.receive(late), Received::default(), "nothing of the old generation gets in");
+    assert_eq!(
+        b.receive(late),
+        Received::default(),
+        "nothing of the old generation gets in"
+    );
     b.push("and back".into(), 2).unwrap();
     let received = a.receive(wire(&b.poll(0, RELIABLE).unwrap()));
     assert!(!received.reset);
@@ -128,11 +189,17 @@ fn a_side_that_forgot_makes_the_other_begin_anew() {
     a.push("one".into(), 2).unwrap();
     b.receive(wire(&a.poll(0, RELIABLE).unwrap()));
     let mut b = Session::new(2, BOUNDS);
-    assert!(!b.receive(wire(&a.bare())).reset, "a new side has nothing to lose");
+    assert!(
+        !b.receive(wire(&a.bare())).reset,
+        "a new side has nothing to lose"
+    );
     assert!(a.receive(wire(&b.bare())).reset);
     a.push("two".into(), 2).unwrap();
     let received = b.receive(wire(&a.poll(0, RELIABLE).unwrap()));
-    assert_eq!((received.reset, texts(received.items)), (false, vec!["two".to_owned()]));
+    assert_eq!(
+        (received.reset, texts(received.items)),
+        (false, vec!["two".to_owned()])
+    );
 }
 
 #[test]
@@ -148,7 +215,10 @@ fn what_is_too_large_is_refused_alone() {
 fn a_peer_cannot_acknowledge_what_was_not_sent() {
     let (mut a, mut b) = pair();
     a.push("one".into(), 2).unwrap();
-    let forged = Outgoing { ack: 1_000, ..b.bare() };
+    let forged = Outgoing {
+        ack: 1_000,
+        ..b.bare()
+    };
     a.receive(wire(&forged));
     let out = a.poll(0, RELIABLE).expect("the message is still there");
     assert_eq!(texts(b.receive(wire(&out)).items), ["one"]);
@@ -166,7 +236,12 @@ struct Side {
 
 impl Side {
     fn new() -> Self {
-        Self { session: Session::new(1, BOUNDS), next_epoch: 2, sent: vec![vec![]], got: vec![vec![]] }
+        Self {
+            session: Session::new(1, BOUNDS),
+            next_epoch: 2,
+            sent: vec![vec![]],
+            got: vec![vec![]],
+        }
     }
 
     fn begin_epoch(&mut self) {
@@ -190,7 +265,9 @@ impl Side {
         if received.reset {
             self.begin_epoch();
         }
-        let items = received.items.map(|item| u32::from_be_bytes(item[..4].try_into().unwrap()));
+        let items = received
+            .items
+            .map(|item| u32::from_be_bytes(item[..4].try_into().unwrap()));
         self.got.last_mut().unwrap().extend(items);
     }
 
@@ -203,14 +280,35 @@ impl Side {
 
 #[derive(Clone, Debug)]
 enum Step {
-    Push { side: usize, count: u32, bytes: usize },
-    Pump { side: usize },
-    Deliver { to: usize, at: usize },
-    Lose { to: usize, at: usize },
-    Repeat { to: usize, at: usize },
-    Switch { side: usize },
-    Forget { side: usize },
-    Wait { ms: u64 },
+    Push {
+        side: usize,
+        count: u32,
+        bytes: usize,
+    },
+    Pump {
+        side: usize,
+    },
+    Deliver {
+        to: usize,
+        at: usize,
+    },
+    Lose {
+        to: usize,
+        at: usize,
+    },
+    Repeat {
+        to: usize,
+        at: usize,
+    },
+    Switch {
+        side: usize,
+    },
+    Forget {
+        side: usize,
+    },
+    Wait {
+        ms: u64,
+    },
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -262,7 +360,10 @@ impl World {
     }
 
     fn pump(&mut self, side: usize) {
-        while let Some(out) = self.sides[side].session.poll(self.now_ms, self.carriers[side]) {
+        while let Some(out) = self.sides[side]
+            .session
+            .poll(self.now_ms, self.carriers[side])
+        {
             self.put(side, wire(&out));
         }
         if self.sides[side].session.has_pending_ack() {
@@ -310,7 +411,10 @@ impl World {
                     self.reliable[1 - side].clear();
                 }
                 let reliable = !self.carriers[side].reliable;
-                self.carriers[side] = Carrier { id: self.next_carrier, reliable };
+                self.carriers[side] = Carrier {
+                    id: self.next_carrier,
+                    reliable,
+                };
                 self.next_carrier += 1;
             }
             Step::Forget { side } => self.sides[side].forget(),
@@ -343,12 +447,21 @@ impl World {
 fn check(from: &Side, to: &Side) {
     let mut searched = 0;
     for got in to.got.iter().filter(|got| !got.is_empty()) {
-        let found = from.sent.iter().enumerate().skip(searched).find(|(_, sent)| sent.starts_with(got));
-        let (at, _) =
-            found.unwrap_or_else(|| panic!("{got:?} is not the beginning of any of {:?}", from.sent));
+        let found = from
+            .sent
+            .iter()
+            .enumerate()
+            .skip(searched)
+            .find(|(_, sent)| sent.starts_with(got));
+        let (at, _) = found
+            .unwrap_or_else(|| panic!("{got:?} is not the beginning of any of {:?}", from.sent));
         searched = at + 1;
     }
-    assert_eq!(to.got.last(), from.sent.last(), "what nobody gave up arrives");
+    assert_eq!(
+        to.got.last(),
+        from.sent.last(),
+        "what nobody gave up arrives"
+    );
     assert!(to.session.counts().resets < 1_000);
 }
 

@@ -25,28 +25,47 @@ fn admit(
     if_busy: IfBusy,
     previous: Option<Position>,
 ) -> Result<Vec<(TaskId, Signal)>, Refusal> {
-    conversation.admit(&new_turn(task(99), if_busy), previous, 0, &Limits::default())
+    conversation.admit(
+        &new_turn(task(99), if_busy),
+        previous,
+        0,
+        &Limits::default(),
+    )
 }
 
 fn entry_of(conversation: &mut Conversation, number: u8, previous: Option<Position>) -> TurnEntry {
-    conversation.append(&new_turn(task(number), IfBusy::Queue), previous).1
+    conversation
+        .append(&new_turn(task(number), IfBusy::Queue), previous)
+        .1
 }
 
 #[test]
 fn a_name_has_1_to_128_safe_characters_and_no_leading_dot() {
-    let owner = ConversationOwner { client: CLIENT, external_client: None };
+    let owner = ConversationOwner {
+        client: CLIENT,
+        external_client: None,
+    };
     for name in ["a", "A-z_0.9:x@y", &"x".repeat(128)] {
         assert!(owner.conversation(name).is_ok(), "{name}");
     }
     for name in ["", ".a", "a b", "a/b", "é", &"x".repeat(129)] {
-        assert_eq!(refusal(owner.conversation(name)), invalid_payload("name"), "{name}");
+        assert_eq!(
+            refusal(owner.conversation(name)),
+            invalid_payload("name"),
+            "{name}"
+        );
     }
 }
 
 #[test]
 fn each_agent_and_each_of_its_end_users_has_names_of_its_own() {
     let id_of = |client, user: Option<&str>, name| {
-        ConversationOwner { client, external_client: user.map(Into::into) }.conversation(name).unwrap()
+        ConversationOwner {
+            client,
+            external_client: user.map(Into::into),
+        }
+        .conversation(name)
+        .unwrap()
     };
     let chat = id_of(CLIENT, Some("ada"), "chat");
     assert_eq!(id_of(CLIENT, Some("ada"), "chat"), chat);
@@ -59,7 +78,10 @@ fn each_agent_and_each_of_its_end_users_has_names_of_its_own() {
 #[test]
 fn the_title_is_the_first_200_characters_of_the_first_message() {
     let text = format!("  {}", "é".repeat(201));
-    assert_eq!(Conversation::new(empty_conversation().id, "chat", &task(1), &text).title, "é".repeat(200));
+    assert_eq!(
+        Conversation::new(empty_conversation().id, "chat", &task(1), &text).title,
+        "é".repeat(200)
+    );
 }
 
 #[test]
@@ -68,7 +90,11 @@ fn a_turn_behind_an_open_one_cannot_be_claimed_before_it_begins() {
     let mut first = append(&mut conversation, task(1));
     let mut second = append(&mut conversation, task(2));
     apply(&mut first, Event::Claim(WORKER, None));
-    assert!(second.apply(&Event::Claim(WORKER, None), Timestamp::default(), 0).is_err());
+    assert!(
+        second
+            .apply(&Event::Claim(WORKER, None), Timestamp::default(), 0)
+            .is_err()
+    );
     assert_eq!(conversation.end_turn(id(1)), Some(id(2)));
     apply(&mut second, Event::Signal(Signal::Begin));
     apply(&mut second, Event::Claim(WORKER, None));
@@ -90,7 +116,10 @@ fn without_open_turns_every_policy_admits_a_turn_and_supersedes_none() {
     let mut conversation = with_open(1);
     conversation.end_turn(id(1));
     for if_busy in [IfBusy::Queue, IfBusy::Interrupt, IfBusy::Reject] {
-        assert_eq!(admit(&conversation, if_busy, conversation.head), Ok(Vec::new()));
+        assert_eq!(
+            admit(&conversation, if_busy, conversation.head),
+            Ok(Vec::new())
+        );
     }
 }
 
@@ -98,7 +127,10 @@ fn without_open_turns_every_policy_admits_a_turn_and_supersedes_none() {
 fn interrupt_supersedes_all_open_turns_and_reject_refuses() {
     let conversation = with_open(2);
     let all = [1, 2].map(|number| (id(number), Signal::Interrupt(superseded())));
-    assert_eq!(admit(&conversation, IfBusy::Interrupt, conversation.head).unwrap(), all);
+    assert_eq!(
+        admit(&conversation, IfBusy::Interrupt, conversation.head).unwrap(),
+        all
+    );
     assert_eq!(
         refusal(admit(&conversation, IfBusy::Reject, conversation.head)).0,
         ErrorCode::ConversationBusy
@@ -108,8 +140,14 @@ fn interrupt_supersedes_all_open_turns_and_reject_refuses() {
 #[test]
 fn an_instruction_supersedes_no_turn_and_gives_no_title() {
     let conversation = with_open(2);
-    assert_eq!(admit(&conversation, IfBusy::Wait, conversation.head), Ok(Vec::new()));
-    let mut untitled = Conversation { title: String::new(), ..conversation };
+    assert_eq!(
+        admit(&conversation, IfBusy::Wait, conversation.head),
+        Ok(Vec::new())
+    );
+    let mut untitled = Conversation {
+        title: String::new(),
+        ..conversation
+    };
     append(&mut untitled, task(3));
     assert_eq!(untitled.title, "hi");
 }
@@ -120,15 +158,27 @@ fn queue_supersedes_the_running_turn_only_if_that_waits_for_the_person() {
     let signals = admit(&conversation, IfBusy::Queue, conversation.head).unwrap();
     assert_eq!(signals, [(id(1), Signal::CancelIfAsking(superseded()))]);
     for (questions, status) in [
-        (json!([{ "id": "q", "kind": "input" }]), TaskStatus::Cancelled),
-        (json!([{ "id": "q", "kind": "input", "to": "owner" }]), TaskStatus::Pending),
+        (
+            json!([{ "id": "q", "kind": "input" }]),
+            TaskStatus::Cancelled,
+        ),
+        (
+            json!([{ "id": "q", "kind": "input", "to": "owner" }]),
+            TaskStatus::Pending,
+        ),
         (
             json!([{ "id": "q", "kind": "input" }, { "id": "r", "kind": "input", "to": "owner" }]),
             TaskStatus::Pending,
         ),
     ] {
         let mut running = append(&mut empty_conversation(), task(1));
-        apply(&mut running, Event::Signal(Signal::Ask(parsed(questions), Timestamp::from_unix_ms(60_000))));
+        apply(
+            &mut running,
+            Event::Signal(Signal::Ask(
+                parsed(questions),
+                Timestamp::from_unix_ms(60_000),
+            )),
+        );
         apply(&mut running, Event::Signal(signals[0].1.clone()));
         apply(&mut running, Event::Tick);
         assert_eq!(running.work.status(), status);
@@ -139,33 +189,77 @@ fn queue_supersedes_the_running_turn_only_if_that_waits_for_the_person() {
 fn a_branch_supersedes_the_open_turns_that_it_does_not_follow_unless_it_says_reject() {
     let conversation = with_open(2);
     let all = [1, 2].map(|number| (id(number), Signal::Cancel(superseded())));
-    for (previous, kept) in [(None, 0), (Some(Position { task: id(1), depth: 1 }), 1)] {
-        assert_eq!(admit(&conversation, IfBusy::Queue, previous).unwrap(), all[kept..]);
-        assert_eq!(admit(&conversation, IfBusy::Interrupt, previous).unwrap(), all);
-        assert_eq!(refusal(admit(&conversation, IfBusy::Reject, previous)).0, ErrorCode::ConversationBusy);
+    for (previous, kept) in [
+        (None, 0),
+        (
+            Some(Position {
+                task: id(1),
+                depth: 1,
+            }),
+            1,
+        ),
+    ] {
+        assert_eq!(
+            admit(&conversation, IfBusy::Queue, previous).unwrap(),
+            all[kept..]
+        );
+        assert_eq!(
+            admit(&conversation, IfBusy::Interrupt, previous).unwrap(),
+            all
+        );
+        assert_eq!(
+            refusal(admit(&conversation, IfBusy::Reject, previous)).0,
+            ErrorCode::ConversationBusy
+        );
     }
 }
 
 #[test]
 fn a_branch_becomes_the_head_at_the_depth_of_its_own_path() {
     let mut conversation = with_open(3);
-    let sibling = entry_of(&mut conversation, 4, Some(Position { task: id(1), depth: 1 }));
+    let sibling = entry_of(
+        &mut conversation,
+        4,
+        Some(Position {
+            task: id(1),
+            depth: 1,
+        }),
+    );
     assert_eq!(sibling.previous, Some(id(1)));
-    assert_eq!(conversation.head, Some(Position { task: id(4), depth: 2 }));
+    assert_eq!(
+        conversation.head,
+        Some(Position {
+            task: id(4),
+            depth: 2
+        })
+    );
     assert_eq!(entry_of(&mut conversation, 5, None).previous, None);
-    assert_eq!(conversation.head, Some(Position { task: id(5), depth: 1 }));
+    assert_eq!(
+        conversation.head,
+        Some(Position {
+            task: id(5),
+            depth: 1
+        })
+    );
     assert_eq!(conversation.turn_count, 5);
 }
 
 #[test]
 fn a_context_is_only_for_a_turn_without_a_previous_one() {
     let conversation = with_open(1);
-    let turn = NewTurn { has_context: true, ..new_turn(task(2), IfBusy::Queue) };
+    let turn = NewTurn {
+        has_context: true,
+        ..new_turn(task(2), IfBusy::Queue)
+    };
     assert_eq!(
         refusal(conversation.admit(&turn, conversation.head, 0, &Limits::default())),
         invalid_payload("context")
     );
-    assert!(conversation.admit(&turn, None, 0, &Limits::default()).is_ok());
+    assert!(
+        conversation
+            .admit(&turn, None, 0, &Limits::default())
+            .is_ok()
+    );
 }
 
 #[test]
@@ -174,13 +268,24 @@ fn sixteen_turns_may_be_open_and_an_interruption_is_admitted_beyond_them() {
     assert!(queue(&with_open(15)).is_ok());
     let full = with_open(16);
     assert_eq!(refusal(queue(&full)).0, ErrorCode::LimitReached);
-    assert_eq!(admit(&full, IfBusy::Interrupt, full.head).unwrap().len(), 16);
+    assert_eq!(
+        admit(&full, IfBusy::Interrupt, full.head).unwrap().len(),
+        16
+    );
 }
 
 #[test]
 fn a_conversation_has_at_most_10000_turns() {
-    let admit_after =
-        |turn_count| admit(&Conversation { turn_count, ..empty_conversation() }, IfBusy::Interrupt, None);
+    let admit_after = |turn_count| {
+        admit(
+            &Conversation {
+                turn_count,
+                ..empty_conversation()
+            },
+            IfBusy::Interrupt,
+            None,
+        )
+    };
     assert!(admit_after(9_999).is_ok());
     assert_eq!(refusal(admit_after(10_000)).0, ErrorCode::LimitReached);
 }
@@ -191,12 +296,24 @@ fn the_head_moves_only_to_a_turn_of_this_conversation_while_none_is_open() {
     let first = entry_of(&mut conversation, 1, None);
     append(&mut conversation, task(2));
     let patch = parsed(json!({ "head_task_id": id(1), "title": "New" }));
-    let foreign = TurnEntry { conversation: ConversationId::from_bytes([0; 16]), ..first.clone() };
+    let foreign = TurnEntry {
+        conversation: ConversationId::from_bytes([0; 16]),
+        ..first.clone()
+    };
     let now = Timestamp::default();
     let before = conversation.clone();
-    assert_eq!(refusal(conversation.patch(&patch, None, now)), invalid_payload("head_task_id"));
-    assert_eq!(refusal(conversation.patch(&patch, Some(&foreign), now)), invalid_payload("head_task_id"));
-    assert_eq!(refusal(conversation.patch(&patch, Some(&first), now)).0, ErrorCode::ConversationBusy);
+    assert_eq!(
+        refusal(conversation.patch(&patch, None, now)),
+        invalid_payload("head_task_id")
+    );
+    assert_eq!(
+        refusal(conversation.patch(&patch, Some(&foreign), now)),
+        invalid_payload("head_task_id")
+    );
+    assert_eq!(
+        refusal(conversation.patch(&patch, Some(&first), now)).0,
+        ErrorCode::ConversationBusy
+    );
     assert_eq!(conversation, before);
 
     conversation.end_turn(id(1));
@@ -208,8 +325,20 @@ fn the_head_moves_only_to_a_turn_of_this_conversation_while_none_is_open() {
 #[test]
 fn a_patch_keeps_omitted_fields_and_takes_a_version_even_if_the_clock_is_behind() {
     let mut conversation = with_open(1);
-    conversation.patch(&parsed(json!({ "metadata": { "n": 1 } })), None, Timestamp::from_unix_ms(9)).unwrap();
-    conversation.patch(&parsed(json!({ "title": "New" })), None, Timestamp::from_unix_ms(5)).unwrap();
+    conversation
+        .patch(
+            &parsed(json!({ "metadata": { "n": 1 } })),
+            None,
+            Timestamp::from_unix_ms(9),
+        )
+        .unwrap();
+    conversation
+        .patch(
+            &parsed(json!({ "title": "New" })),
+            None,
+            Timestamp::from_unix_ms(5),
+        )
+        .unwrap();
     let view = conversation.view();
     assert_eq!(view.title, "New");
     assert_eq!(value(view.metadata), json!({ "n": 1 }));
@@ -223,18 +352,27 @@ fn a_devices_version_tells_a_deleted_namesake_and_a_restore() {
     (0..3).for_each(|_| _ = conversation.next_version(Timestamp::default()));
     let copies = [0, 7, 8, 10, 11].map(|version| conversation.copy_at(version));
     let (valid, restored) = (DeviceCopy::Valid, DeviceCopy::Restored);
-    assert_eq!(copies, [valid, DeviceCopy::OfDeleted, valid, valid, restored]);
+    assert_eq!(
+        copies,
+        [valid, DeviceCopy::OfDeleted, valid, valid, restored]
+    );
 
     let raised = version_after_restore(Timestamp::from_unix_ms(4_000_000_000_000));
     assert!(raised < 1 << 53);
     conversation.version = raised + 100;
-    assert_eq!([9, 50, raised].map(|version| conversation.copy_at(version)), [restored, restored, valid]);
+    assert_eq!(
+        [9, 50, raised].map(|version| conversation.copy_at(version)),
+        [restored, restored, valid]
+    );
 }
 
 #[test]
 fn a_title_is_erased_with_the_turn_that_it_came_from() {
     let mut conversation = with_open(2);
-    conversation.forget_turn(&Json::of(&TurnInput::of_text("other".into())), Timestamp::default());
+    conversation.forget_turn(
+        &Json::of(&TurnInput::of_text("other".into())),
+        Timestamp::default(),
+    );
     assert_eq!(conversation.title, "hi");
     conversation.forget_turn(&task(1).input, Timestamp::default());
     assert_eq!(conversation.title, "");

@@ -23,17 +23,29 @@ pub(super) fn between(base: &[u8], text: &[u8]) -> Vec<u8> {
         && let Some(comma) = next_comma(text, at)
     {
         at = comma + 1;
-        let Some(&found) = places.get(key_at(text, comma)) else { continue };
+        let Some(&found) = places.get(key_at(text, comma)) else {
+            continue;
+        };
         let before = common_end(&base[..found], &text[done..comma]);
         let length = before + common_start(&base[found..], &text[comma..]);
         if length >= COPY_BYTES_MIN {
-            push_edit(&mut delta, &text[done..comma - before], found - before, length);
+            push_edit(
+                &mut delta,
+                &text[done..comma - before],
+                found - before,
+                length,
+            );
             done = comma - before + length;
             at = done;
         }
     }
     let end = common_end(base, &text[done..]);
-    push_edit(&mut delta, &text[done..text.len() - end], base.len() - end, end);
+    push_edit(
+        &mut delta,
+        &text[done..text.len() - end],
+        base.len() - end,
+        end,
+    );
     delta
 }
 
@@ -41,8 +53,11 @@ pub(super) fn between(base: &[u8], text: &[u8]) -> Vec<u8> {
 pub(super) fn apply(base: &[u8], mut delta: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(base.len() + delta.len());
     loop {
-        let (new, start, length) =
-            (take_number(&mut delta)?, take_number(&mut delta)?, take_number(&mut delta)?);
+        let (new, start, length) = (
+            take_number(&mut delta)?,
+            take_number(&mut delta)?,
+            take_number(&mut delta)?,
+        );
         text.extend_from_slice(delta.split_off(..new)?);
         text.extend_from_slice(base.get(start..)?.get(..length)?);
         if delta.is_empty() {
@@ -59,7 +74,9 @@ fn push_edit(delta: &mut Vec<u8>, new: &[u8], start: usize, length: usize) {
 }
 
 fn take_number(delta: &mut &[u8]) -> Option<usize> {
-    u64::from_le_bytes(delta.split_off(..8)?.try_into().ok()?).try_into().ok()
+    u64::from_le_bytes(delta.split_off(..8)?.try_into().ok()?)
+        .try_into()
+        .ok()
 }
 
 /// Where keys first stand in the base, from `at` on. They do not overlap, which bounds their number.
@@ -82,14 +99,26 @@ fn key_at(text: &[u8], comma: usize) -> &[u8] {
 }
 
 fn common_start(one: &[u8], other: &[u8]) -> usize {
-    let blocks = one.chunks_exact(BLOCK_BYTES).zip(other.chunks_exact(BLOCK_BYTES));
+    let blocks = one
+        .chunks_exact(BLOCK_BYTES)
+        .zip(other.chunks_exact(BLOCK_BYTES));
     let whole = blocks.take_while(|(one, other)| one == other).count() * BLOCK_BYTES;
-    whole + one[whole..].iter().zip(&other[whole..]).take_while(|(one, other)| one == other).count()
+    whole
+        + one[whole..]
+            .iter()
+            .zip(&other[whole..])
+            .take_while(|(one, other)| one == other)
+            .count()
 }
 
 fn common_end(one: &[u8], other: &[u8]) -> usize {
-    let blocks = one.rchunks_exact(BLOCK_BYTES).zip(other.rchunks_exact(BLOCK_BYTES));
+    let blocks = one
+        .rchunks_exact(BLOCK_BYTES)
+        .zip(other.rchunks_exact(BLOCK_BYTES));
     let whole = blocks.take_while(|(one, other)| one == other).count() * BLOCK_BYTES;
-    let bytes = one[..one.len() - whole].iter().rev().zip(other[..other.len() - whole].iter().rev());
+    let bytes = one[..one.len() - whole]
+        .iter()
+        .rev()
+        .zip(other[..other.len() - whole].iter().rev());
     whole + bytes.take_while(|(one, other)| one == other).count()
 }

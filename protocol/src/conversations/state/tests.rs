@@ -26,7 +26,10 @@ impl Path {
     fn keep(&mut self, state: &str) {
         let task = TaskId::from_bytes((self.rows.len() as u128).to_be_bytes());
         let stored = store(&self.chain, task, state.as_bytes());
-        let base = self.chain.iter().position(|earlier| Some(earlier.task) == stored.base);
+        let base = self
+            .chain
+            .iter()
+            .position(|earlier| Some(earlier.task) == stored.base);
         self.chain.truncate(base.map_or(0, |place| place + 1));
         self.chain.push(stored.clone());
         self.rows.insert(task, stored);
@@ -50,9 +53,13 @@ fn stored_bytes(turns: usize, window: usize) -> (usize, Path) {
     let notes: Vec<String> = (turns..2 * turns).map(message).collect();
     let mut path = Path::default();
     for turn in 1..=turns {
-        let (messages, notes) =
-            (messages[turn.saturating_sub(window)..turn].join(","), notes[..turn].join(","));
-        path.keep(&format!(r#"{{"turn":{turn},"messages":[{messages}],"notes":[{notes}],"upto":{turn}}}"#));
+        let (messages, notes) = (
+            messages[turn.saturating_sub(window)..turn].join(","),
+            notes[..turn].join(","),
+        );
+        path.keep(&format!(
+            r#"{{"turn":{turn},"messages":[{messages}],"notes":[{notes}],"upto":{turn}}}"#
+        ));
     }
     (path.bytes(), path)
 }
@@ -61,7 +68,10 @@ fn stored_bytes(turns: usize, window: usize) -> (usize, Path) {
 fn ten_times_the_turns_store_about_ten_times_the_bytes() {
     for window in [20, usize::MAX] {
         let ((few, _), (many, _)) = (stored_bytes(40, window), stored_bytes(400, window));
-        assert!(many < 12 * few, "{few} and {many} with a window of {window}");
+        assert!(
+            many < 12 * few,
+            "{few} and {many} with a window of {window}"
+        );
     }
 }
 
@@ -73,7 +83,12 @@ fn a_read_takes_few_rows_however_many_turns_there_are() {
         path.keep(&state);
     }
     assert!(path.longest_chain <= 64, "{}", path.longest_chain);
-    assert!(path.bytes() < 4 * state.len(), "{} for {}", path.bytes(), state.len());
+    assert!(
+        path.bytes() < 4 * state.len(),
+        "{} for {}",
+        path.bytes(),
+        state.len()
+    );
 }
 
 #[test]
@@ -93,7 +108,15 @@ fn a_chain_with_a_damaged_or_missing_row_gives_no_state_and_is_no_base() {
         damaged[place].delta.clear();
         incomplete.remove(place);
         assert_eq!((restore(&damaged), restore(&incomplete)), (None, None));
-        assert_eq!(store(&damaged, TaskId::from_bytes([9; 16]), &restore(&chain).unwrap()).base, None);
+        assert_eq!(
+            store(
+                &damaged,
+                TaskId::from_bytes([9; 16]),
+                &restore(&chain).unwrap()
+            )
+            .base,
+            None
+        );
     }
 }
 
@@ -104,15 +127,34 @@ fn only_the_present_attempt_may_keep_a_state() {
     let mut record = crate::tasks::record::terms::QueueRecord::named(worker, task.created_at, None);
     (record.attempt, record.workers) = (2, vec![worker]);
     task.queue = Some(record);
-    let code =
-        |task: &Task, agent, attempt| check_worker(task, agent, attempt).err().map(|refusal| refusal.code);
+    let code = |task: &Task, agent, attempt| {
+        check_worker(task, agent, attempt)
+            .err()
+            .map(|refusal| refusal.code)
+    };
     assert_eq!(code(&task, worker, Some(2)), None);
     assert_eq!(code(&task, worker, Some(1)), Some(ErrorCode::ClaimLost));
     assert_eq!(code(&task, stranger, Some(2)), Some(ErrorCode::NotFound));
     assert_eq!(code(&task, client, None), Some(ErrorCode::NotFound));
-    assert_eq!(code(&Task { provider: NOBODY, ..task.clone() }, worker, Some(2)), Some(ErrorCode::ClaimLost));
-    let ended = Task { status: TaskStatus::Completed, ..task };
-    assert_eq!(code(&ended, worker, Some(2)), Some(ErrorCode::TaskNotActive));
+    assert_eq!(
+        code(
+            &Task {
+                provider: NOBODY,
+                ..task.clone()
+            },
+            worker,
+            Some(2)
+        ),
+        Some(ErrorCode::ClaimLost)
+    );
+    let ended = Task {
+        status: TaskStatus::Completed,
+        ..task
+    };
+    assert_eq!(
+        code(&ended, worker, Some(2)),
+        Some(ErrorCode::TaskNotActive)
+    );
 }
 
 proptest! {

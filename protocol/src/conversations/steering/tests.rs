@@ -31,33 +31,58 @@ fn follow_up_by(sender: &SenderTerms, task: Task, taken: &[u8], funds: &mut i64)
             content: content.into(),
             inserted_at: Timestamp::default(),
         };
-        let by = Authority { respondent: Respondent::Client, forwarded: Vec::new() };
-        apply(&mut job, Event::Message(Box::new(note), by, Box::new(sender.clone())));
+        let by = Authority {
+            respondent: Respondent::Client,
+            forwarded: Vec::new(),
+        };
+        apply(
+            &mut job,
+            Event::Message(Box::new(note), by, Box::new(sender.clone())),
+        );
     }
-    let parts =
-        taken.iter().map(|place| Part::new(PartKind::Message).with("id", &message_id(*place))).collect();
+    let parts = taken
+        .iter()
+        .map(|place| Part::new(PartKind::Message).with("id", &message_id(*place)))
+        .collect();
     let steered = SteeredTurn {
         task: job.task().unwrap().clone(),
         notes: Vec::new(),
         parts,
         balance: Amount::default(),
     };
-    apply(&mut job, Event::Call(WORKER, None, Act::Complete(Json::null())));
+    apply(
+        &mut job,
+        Event::Call(WORKER, None, Act::Complete(Json::null())),
+    );
     let (turn, _) = steered.follow_up(&job, &conversation, funds, Timestamp::from_unix_ms(5))?;
     assert_eq!(turn.if_busy, IfBusy::Queue);
     turn.job.task().cloned()
 }
 
 fn priced(micros: i64) -> Task {
-    let payment = Payment { price: Amount::from_micros(micros), escrow: Escrow::Held, ..Payment::default() };
+    let payment = Payment {
+        price: Amount::from_micros(micros),
+        escrow: Escrow::Held,
+        ..Payment::default()
+    };
     Task { payment, ..task(1) }
 }
 
 #[test]
 fn untaken_messages_become_one_turn_for_any_worker_with_the_same_options() {
-    let input =
-        TurnInput { options: Some(Json::of(&json!({ "model": "m" }))), ..TurnInput::of_text("hi".into()) };
-    let next = follow_up(Task { input: Json::of(&input), ..task(1) }, &[0], &mut 0).unwrap();
+    let input = TurnInput {
+        options: Some(Json::of(&json!({ "model": "m" }))),
+        ..TurnInput::of_text("hi".into())
+    };
+    let next = follow_up(
+        Task {
+            input: Json::of(&input),
+            ..task(1)
+        },
+        &[0],
+        &mut 0,
+    )
+    .unwrap();
     assert_eq!(value(&next.input)["text"], "left\n\ntoo");
     assert_eq!(value(&next.input)["options"], json!({ "model": "m" }));
     assert_eq!(next.status, TaskStatus::Pending);
@@ -94,8 +119,14 @@ fn a_turn_that_cannot_be_paid_is_failed_and_keeps_the_messages() {
 
 #[test]
 fn the_turn_has_the_terms_of_its_sender_and_never_the_claims_of_another_token() {
-    let of_backend = Task { tags: parsed(json!({ "org": "a", "app": "x" })), ..task(1) };
-    let of_user = Task { claims: Some(Json::of("first")), ..of_backend.clone() };
+    let of_backend = Task {
+        tags: parsed(json!({ "org": "a", "app": "x" })),
+        ..task(1)
+    };
+    let of_user = Task {
+        claims: Some(Json::of("first")),
+        ..of_backend.clone()
+    };
     let budget = json!({ "amounts": { "cost": "1" }, "if_spent": "fail" });
     let user = SenderTerms {
         tags: parsed(json!({ "org": "b" })),
@@ -103,7 +134,10 @@ fn the_turn_has_the_terms_of_its_sender_and_never_the_claims_of_another_token() 
         budget: parsed(budget),
     };
     let turn = follow_up_by(&user, of_user.clone(), &[], &mut 0).unwrap();
-    assert_eq!((&turn.claims, turn.budget().map(|(budget, _)| budget)), (&user.claims, user.budget.as_ref()));
+    assert_eq!(
+        (&turn.claims, turn.budget().map(|(budget, _)| budget)),
+        (&user.claims, user.budget.as_ref())
+    );
     assert_eq!(turn.tags, parsed(json!({ "org": "b" })));
     let by_backend = follow_up(of_user.clone(), &[], &mut 0).unwrap();
     assert_eq!((by_backend.claims, by_backend.tags), (None, of_user.tags));

@@ -17,14 +17,23 @@ fn a_turn_shows_its_message_and_its_place() {
         "status": "pending", "error": null, "questions": [], "last_seq": 0, "created_at": "1970-01-01T00:00:00.000Z",
         "message": { "parts": [{ "type": "text", "text": "hi" }] }, "options": null, "context": null,
     });
-    assert_eq!(value(TurnView::of(second.task().unwrap(), vec![id(2)])), expected);
+    assert_eq!(
+        value(TurnView::of(second.task().unwrap(), vec![id(2)])),
+        expected
+    );
 }
 
 #[test]
 fn the_history_has_the_output_of_a_turn_that_streamed_nothing() {
-    let task = Task { output: Some(Json::of(&json!({ "total": 3 }))), ..task(1) };
+    let task = Task {
+        output: Some(Json::of(&json!({ "total": 3 }))),
+        ..task(1)
+    };
     let parts = value(Folded::of_ended(Fold::default(), &task).parts);
-    assert_eq!(parts, json!([{ "type": "data", "name": "output", "data": { "total": 3 }, "seq": 0 }]));
+    assert_eq!(
+        parts,
+        json!([{ "type": "data", "name": "output", "data": { "total": 3 }, "seq": 0 }])
+    );
 }
 
 #[test]
@@ -49,6 +58,13 @@ fn a_turn_that_is_created_and_stopped_at_once_has_two_changes_and_only_the_secon
 #[test]
 fn a_stored_turn_that_has_not_changed_takes_no_version() {
     let mut conversation = empty_conversation();
-    assert_eq!(TurnChange::of_job(&Job::of_task(task(1), None), &mut conversation, Timestamp::default()), []);
+    assert_eq!(
+        TurnChange::of_job(
+            &Job::of_task(task(1), None),
+            &mut conversation,
+            Timestamp::default()
+        ),
+        []
+    );
     assert_eq!(conversation.version, 0);
 }

@@ -8,7 +8,13 @@ use crate::doors::history::seq_of;
 use crate::doors::object::{Object, object};
 use crate::streams::part::{Part, PartKind};
 
-pub(super) const OF_ARTIFACT: &[&str] = &["artifactId", "name", "description", "metadata", "extensions"];
+pub(super) const OF_ARTIFACT: &[&str] = &[
+    "artifactId",
+    "name",
+    "description",
+    "metadata",
+    "extensions",
+];
 /// In `extra`: the state of the status message that the part came in.
 pub(super) const STATUS: &str = "status";
 /// In `extra`: the part replaces what its artifact had.
@@ -37,7 +43,11 @@ pub(super) fn head_of(part: &Part) -> Option<Object> {
         }
         _ => return None,
     };
-    Some(if extra.string("artifactId").is_some() { extra.only(OF_ARTIFACT) } else { usual })
+    Some(if extra.string("artifactId").is_some() {
+        extra.only(OF_ARTIFACT)
+    } else {
+        usual
+    })
 }
 
 pub(super) fn artifacts(parts: &[Part]) -> Vec<Artifact<'_>> {
@@ -47,13 +57,19 @@ pub(super) fn artifacts(parts: &[Part]) -> Vec<Artifact<'_>> {
         let place = *places.entry(head.string("artifactId")).or_insert(all.len());
         match all.get_mut(place) {
             Some(artifact) if A2A.extra(part).is(REPLACES) => {
-                *artifact = Artifact { head, parts: vec![part] }
+                *artifact = Artifact {
+                    head,
+                    parts: vec![part],
+                }
             }
             Some(artifact) => {
                 artifact.head.update(head);
                 artifact.parts.push(part);
             }
-            None => all.push(Artifact { head, parts: vec![part] }),
+            None => all.push(Artifact {
+                head,
+                parts: vec![part],
+            }),
         }
     }
     all
@@ -62,8 +78,14 @@ pub(super) fn artifacts(parts: &[Part]) -> Vec<Artifact<'_>> {
 impl Artifact<'_> {
     /// A worker's texts are one part, as clients often read only the first.
     pub fn written_parts(&self) -> Vec<Object> {
-        if self.parts.iter().all(|part| part.kind == PartKind::Text && A2A.extra(part).is_empty()) {
-            return vec![object! { "text": self.parts.iter().map(|part| part.text()).collect::<String>() }];
+        if self
+            .parts
+            .iter()
+            .all(|part| part.kind == PartKind::Text && A2A.extra(part).is_empty())
+        {
+            return vec![
+                object! { "text": self.parts.iter().map(|part| part.text()).collect::<String>() },
+            ];
         }
         self.parts.iter().copied().filter_map(write_part).collect()
     }

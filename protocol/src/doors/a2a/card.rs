@@ -14,7 +14,9 @@ const SCHEMAS_EXTENSION: &str = "urn:muster:input-schemas:1";
 /// A model that reads the card sees only the description, so that repeats the schema.
 fn skill(name: &str, schemas: &[InputSchema]) -> Object {
     let skill = object! { "id": name, "name": name, "description": format!("Takes tasks for {name}."), "tags": [name] };
-    let Some(InputSchema { schema, .. }) = schemas.iter().find(|found| is_same(&found.capability, name))
+    let Some(InputSchema { schema, .. }) = schemas
+        .iter()
+        .find(|found| is_same(&found.capability, name))
     else {
         return skill;
     };
@@ -22,12 +24,15 @@ fn skill(name: &str, schemas: &[InputSchema]) -> Object {
         "Takes tasks for {name}. Send JSON, as a data part or as text, that fits {}",
         schema.as_str()
     );
-    skill.with("description", &description).with("inputModes", &["application/json", "text/plain"])
+    skill
+        .with("description", &description)
+        .with("inputModes", &["application/json", "text/plain"])
 }
 
 fn extensions(schemas: &[InputSchema]) -> Option<[Object; 1]> {
-    let by_skill =
-        schemas.iter().fold(Object::default(), |all, found| all.with(&found.capability, &found.schema));
+    let by_skill = schemas.iter().fold(Object::default(), |all, found| {
+        all.with(&found.capability, &found.schema)
+    });
     let description = "The JSON Schema of each skill's input, by the skill's id.";
     Some([
         object! { "uri": SCHEMAS_EXTENSION, "description": description, "params": by_skill.unless_empty()? },
@@ -40,8 +45,11 @@ fn extensions(schemas: &[InputSchema]) -> Option<[Object; 1]> {
 pub fn card(target: &str, url: &str, public: Option<&Agent>, schemas: &[InputSchema]) -> Object {
     let name = public.map_or(target, |agent| &agent.name);
     let skill = |name: &str| skill(name, schemas);
-    let mut skills: Vec<Object> =
-        public.iter().flat_map(|agent| &agent.capabilities).map(|name| skill(name)).collect();
+    let mut skills: Vec<Object> = public
+        .iter()
+        .flat_map(|agent| &agent.capabilities)
+        .map(|name| skill(name))
+        .collect();
     skills.extend(skills.is_empty().then(|| skill(target)));
     object! {
         "name": name,
@@ -66,18 +74,30 @@ pub struct Interface {
 }
 
 impl Interface {
-    pub const WITHOUT_CARD: Self = Self { url: None, tenant: None, streams: true };
+    pub const WITHOUT_CARD: Self = Self {
+        url: None,
+        tenant: None,
+        streams: true,
+    };
 
     #[must_use]
     pub fn of(card: &Object) -> Self {
         let is_ours = |interface: &Object| {
-            interface.text("protocolBinding").eq_ignore_ascii_case("JSONRPC")
+            interface
+                .text("protocolBinding")
+                .eq_ignore_ascii_case("JSONRPC")
                 && !interface.text("protocolVersion").starts_with("0.")
         };
-        let interface = card.objects("supportedInterfaces").into_iter().find(is_ours).unwrap_or_default();
+        let interface = card
+            .objects("supportedInterfaces")
+            .into_iter()
+            .find(is_ours)
+            .unwrap_or_default();
         Self {
             url: interface.string("url"),
-            tenant: interface.string("tenant").filter(|tenant| !tenant.is_empty()),
+            tenant: interface
+                .string("tenant")
+                .filter(|tenant| !tenant.is_empty()),
             streams: card.object("capabilities").is("streaming"),
         }
     }

@@ -40,7 +40,9 @@ pub fn cancellation(task: &str, interface: &Interface) -> Object {
 pub fn exchange(claimed: &Claimed, interface: &Interface, may_subscribe: bool) -> Exchange {
     let parts = &claimed.turn.parts;
     let task = parts.iter().rev().find_map(remote_task);
-    let last = parts.iter().rfind(|part| part.kind == PartKind::Answer || remote_task(part).is_some());
+    let last = parts
+        .iter()
+        .rfind(|part| part.kind == PartKind::Answer || remote_task(part).is_some());
     let mut decoder = TaskDecoder::after(parts);
     let message = match last {
         None => claimed
@@ -54,13 +56,28 @@ pub fn exchange(claimed: &Claimed, interface: &Interface, may_subscribe: bool) -
         Some(_) => {
             decoder.has_noted_task = true;
             decoder.is_streamed = interface.streams && may_subscribe;
-            let method = if decoder.is_streamed { "SubscribeToTask" } else { "GetTask" };
-            return (call(method, object! { "id": task }, interface), Box::new(decoder));
+            let method = if decoder.is_streamed {
+                "SubscribeToTask"
+            } else {
+                "GetTask"
+            };
+            return (
+                call(method, object! { "id": task }, interface),
+                Box::new(decoder),
+            );
         }
     };
     // A server may have chosen a context of its own.
-    let all = claimed.earlier.iter().chain([&claimed.turn]).flat_map(|turn| &turn.parts);
-    let context = all.rev().find_map(|part| A2A.event(part)?.string("contextId").filter(|id| !id.is_empty()));
+    let all = claimed
+        .earlier
+        .iter()
+        .chain([&claimed.turn])
+        .flat_map(|turn| &turn.parts);
+    let context = all.rev().find_map(|part| {
+        A2A.event(part)?
+            .string("contextId")
+            .filter(|id| !id.is_empty())
+    });
     let ids = object! {
         "messageId": format!("{}-{}", claimed.turn.id, last.map_or(0, seq_of)),
         "contextId": context.as_ref().unwrap_or(&claimed.thread),
@@ -68,12 +85,23 @@ pub fn exchange(claimed: &Claimed, interface: &Interface, may_subscribe: bool) -
     };
     let options = claimed.options(A2A, &[]);
     // Only the output modes are passed on: a push configuration would have the server call an address of the user's choice.
-    let configuration = options.object("configuration").only(&["acceptedOutputModes"]).unless_empty();
+    let configuration = options
+        .object("configuration")
+        .only(&["acceptedOutputModes"])
+        .unless_empty();
     let params = object! { "message": ids.or(message), "configuration": configuration, "metadata": options.get("metadata") };
     decoder.has_sent = true;
     decoder.is_streamed = interface.streams;
     (
-        call(if interface.streams { "SendStreamingMessage" } else { "SendMessage" }, params, interface),
+        call(
+            if interface.streams {
+                "SendStreamingMessage"
+            } else {
+                "SendMessage"
+            },
+            params,
+            interface,
+        ),
         Box::new(decoder),
     )
 }
@@ -110,7 +138,8 @@ fn fingerprint_of(part: &Part) -> u64 {
 impl Written {
     fn add(&mut self, part: &Part) {
         self.text.push_str(part.text());
-        self.others.extend((part.kind != PartKind::Text).then(|| fingerprint_of(part)));
+        self.others
+            .extend((part.kind != PartKind::Text).then(|| fingerprint_of(part)));
     }
 
     /// What a whole artifact has beyond the written parts; `None` if the artifact does not begin with those parts.
@@ -128,7 +157,10 @@ impl Written {
             } else if let Some(after) = text.strip_prefix(part.text()) {
                 text = after;
             } else {
-                rest.push(part.clone().with_text(part.text().strip_prefix(std::mem::take(&mut text))?));
+                rest.push(
+                    part.clone()
+                        .with_text(part.text().strip_prefix(std::mem::take(&mut text))?),
+                );
             }
         }
         (text.is_empty() && others.next().is_none()).then_some(rest)
@@ -137,12 +169,21 @@ impl Written {
 
 impl TaskDecoder {
     fn after(parts: &[Part]) -> Self {
-        let said = parts.iter().filter_map(|part| A2A.extra(part).string("messageId")).collect();
+        let said = parts
+            .iter()
+            .filter_map(|part| A2A.extra(part).string("messageId"))
+            .collect();
         let last_seq = parts.last().map_or(0, seq_of);
-        let mut decoder =
-            Self { said, count: usize::try_from(last_seq).unwrap_or_default(), ..Self::default() };
+        let mut decoder = Self {
+            said,
+            count: usize::try_from(last_seq).unwrap_or_default(),
+            ..Self::default()
+        };
         for artifact in artifacts(parts) {
-            let written = decoder.artifacts.entry(artifact.head.text("artifactId").into()).or_default();
+            let written = decoder
+                .artifacts
+                .entry(artifact.head.text("artifactId").into())
+                .or_default();
             artifact.parts.iter().for_each(|part| written.add(part));
         }
         decoder
@@ -157,12 +198,22 @@ impl TaskDecoder {
         }
     }
 
-    fn artifact(&mut self, artifact: &Object, update: &Object, parts: &mut Vec<Part>) -> Result<(), Refusal> {
+    fn artifact(
+        &mut self,
+        artifact: &Object,
+        update: &Object,
+        parts: &mut Vec<Part>,
+    ) -> Result<(), Refusal> {
         let artifact = in_camel_case(artifact);
-        let written = self.artifacts.entry(artifact.required("artifactId")?).or_default();
+        let written = self
+            .artifacts
+            .entry(artifact.required("artifactId")?)
+            .or_default();
         let sent = artifact.list("parts")?;
-        let mut new: Vec<Part> =
-            sent.iter().map(|part| read_part(part, artifact.only(OF_ARTIFACT))).collect::<Result<_, _>>()?;
+        let mut new: Vec<Part> = sent
+            .iter()
+            .map(|part| read_part(part, artifact.only(OF_ARTIFACT)))
+            .collect::<Result<_, _>>()?;
         let mut replaces = false;
         if !update.is("append") {
             match written.rest_of(&new) {
@@ -176,12 +227,18 @@ impl TaskDecoder {
             let fields = A2A.extra(&part).object("part");
             // A task that is followed again may list each chunk so far as a part of its own.
             let may_join = place == 0 || !self.has_sent;
-            let open = written.open.take().filter(|(_, open)| may_join && *open == fields);
+            let open = written
+                .open
+                .take()
+                .filter(|(_, open)| may_join && *open == fields);
             if part.kind == PartKind::Text {
                 self.count += usize::from(open.is_none());
                 part = part.with(
                     "id",
-                    &written.open.insert(open.unwrap_or_else(|| (format!("text-{}", self.count), fields))).0,
+                    &written
+                        .open
+                        .insert(open.unwrap_or_else(|| (format!("text-{}", self.count), fields)))
+                        .0,
                 );
             }
             let is_last = update.is("lastChunk") && place + 1 == count;
@@ -194,22 +251,32 @@ impl TaskDecoder {
         Ok(())
     }
 
-    fn status(&mut self, status: &Object, parts: &mut Vec<Part>) -> Result<Option<Outcome>, Refusal> {
+    fn status(
+        &mut self,
+        status: &Object,
+        parts: &mut Vec<Part>,
+    ) -> Result<Option<Outcome>, Refusal> {
         let state = State::read(&status.json("state"))
             .ok_or_else(|| invalid("state", "must be a task state defined by A2A 1.0"))?;
         let message = in_camel_case(&status.object("message"));
-        let extra = message.only(&["messageId", "metadata", "extensions"]).with(STATUS, state.as_str());
+        let extra = message
+            .only(&["messageId", "metadata", "extensions"])
+            .with(STATUS, state.as_str());
         let said: Vec<Part> = message
             .list("parts")?
             .iter()
             .map(|part| read_part(part, extra.clone()))
             .collect::<Result<_, _>>()?;
-        let text = Some(said.iter().map(Part::text).collect::<String>()).filter(|text| !text.is_empty());
+        let text =
+            Some(said.iter().map(Part::text).collect::<String>()).filter(|text| !text.is_empty());
         let failed = |kind| {
             Outcome::Failed(Failure::lasting(
                 kind,
                 text.clone().unwrap_or_else(|| {
-                    format!("the A2A server's task did not complete. Its state is {}", state.as_str())
+                    format!(
+                        "the A2A server's task did not complete. Its state is {}",
+                        state.as_str()
+                    )
                 }),
             ))
         };
@@ -220,7 +287,10 @@ impl TaskDecoder {
                 let extra = A2A.wrap(
                     object! { "state": state.as_str(), "message": message.without(&["taskId", "contextId"]) },
                 );
-                Some(Outcome::Asking(vec![Question { extra, ..Question::input("input".into(), text) }]))
+                Some(Outcome::Asking(vec![Question {
+                    extra,
+                    ..Question::input("input".into(), text)
+                }]))
             }
             State::Submitted | State::Working | State::Completed => {
                 let is_repeated = !self.is_streamed
@@ -228,7 +298,10 @@ impl TaskDecoder {
                     && self.said.contains(&*message.text("messageId"));
                 let repeats_artifact = state == State::Completed
                     && said.iter().all(|part| part.kind == PartKind::Text)
-                    && self.artifacts.values().any(|written| Some(&written.text) == text.as_ref());
+                    && self
+                        .artifacts
+                        .values()
+                        .any(|written| Some(&written.text) == text.as_ref());
                 // Some servers echo the user's message here.
                 let is_news = !is_repeated && message.text("role") != "ROLE_USER";
                 if is_news && repeats_artifact {
@@ -249,7 +322,9 @@ impl TaskDecoder {
             .try_for_each(|artifact| self.artifact(artifact, &Object::default(), parts))?;
         let status: Object = task.required("status")?;
         match self.status(&status, parts)? {
-            Some(Outcome::Asking(_)) if self.is_streamed && self.has_sent => self.stale_status = Some(status),
+            Some(Outcome::Asking(_)) if self.is_streamed && self.has_sent => {
+                self.stale_status = Some(status)
+            }
             None if !self.is_streamed => {
                 // The next request starts from what is kept.
                 parts.extend(
@@ -266,11 +341,17 @@ impl TaskDecoder {
     }
 
     fn error(&self, error: &Object) -> Outcome {
-        if self.is_streamed && !self.has_sent && error.json("code").parse().ok() == Some(UNSUPPORTED.0) {
+        if self.is_streamed
+            && !self.has_sent
+            && error.json("code").parse().ok() == Some(UNSUPPORTED.0)
+        {
             return Outcome::NotStreamed;
         }
         let retry = error.text("message") == INTERRUPTED;
-        Outcome::Failed(Failure { retry, ..Failure::reported(&Json::of(error)) })
+        Outcome::Failed(Failure {
+            retry,
+            ..Failure::reported(&Json::of(error))
+        })
     }
 }
 
@@ -284,19 +365,38 @@ impl Decoder for TaskDecoder {
             return Ok(Some(self.error(&error)));
         }
         let result = in_camel_case(&event.required("result")?);
-        let payload =
-            |name| result.optional::<Object>(name).map(|payload| payload.as_ref().map(in_camel_case));
+        let payload = |name| {
+            result
+                .optional::<Object>(name)
+                .map(|payload| payload.as_ref().map(in_camel_case))
+        };
         self.stale_status = None;
         if let Some(update) = payload("artifactUpdate")? {
-            self.note_task(&update.required::<String>("taskId")?, &update.only(&["contextId"]), parts);
-            self.artifact(&update.required("artifact")?, &update, parts).map(|()| None)
+            self.note_task(
+                &update.required::<String>("taskId")?,
+                &update.only(&["contextId"]),
+                parts,
+            );
+            self.artifact(&update.required("artifact")?, &update, parts)
+                .map(|()| None)
         } else if let Some(update) = payload("statusUpdate")? {
-            self.note_task(&update.required::<String>("taskId")?, &update.only(&["contextId"]), parts);
+            self.note_task(
+                &update.required::<String>("taskId")?,
+                &update.only(&["contextId"]),
+                parts,
+            );
             self.status(&update.required("status")?, parts)
         } else if let Some(message) = payload("message")? {
-            parts.extend(message.only(&["contextId"]).unless_empty().map(|context| A2A.raw(&context)));
-            let artifact =
-                message.only(&["parts", "metadata"]).with("artifactId", "answer").with("name", "answer");
+            parts.extend(
+                message
+                    .only(&["contextId"])
+                    .unless_empty()
+                    .map(|context| A2A.raw(&context)),
+            );
+            let artifact = message
+                .only(&["parts", "metadata"])
+                .with("artifactId", "answer")
+                .with("name", "answer");
             self.artifact(&artifact, &object! { "append": true }, parts)
                 .map(|()| Some(Outcome::Completed(None)))
         } else {
@@ -312,7 +412,11 @@ impl Decoder for TaskDecoder {
 
 /// Keeps a text from being folded into its neighbours.
 fn separate(part: Part) -> Part {
-    if part.kind == PartKind::Text { part.with("id", STATUS).with("done", &true) } else { part }
+    if part.kind == PartKind::Text {
+        part.with("id", STATUS).with("done", &true)
+    } else {
+        part
+    }
 }
 
 #[cfg(test)]

@@ -96,11 +96,22 @@ impl TaskEncoder {
     }
 
     fn status(&self, status: &Object) -> Object {
-        response(&self.request, &object! { "statusUpdate": self.view.ids().with("status", status) })
+        response(
+            &self.request,
+            &object! { "statusUpdate": self.view.ids().with("status", status) },
+        )
     }
 
-    fn update(&self, head: &Object, part: Object, Position { append, is_last }: Position) -> Object {
-        let artifact = Artifact { head, parts: [part] };
+    fn update(
+        &self,
+        head: &Object,
+        part: Object,
+        Position { append, is_last }: Position,
+    ) -> Object {
+        let artifact = Artifact {
+            head,
+            parts: [part],
+        };
         response(
             &self.request,
             &Update::ArtifactUpdate {
@@ -126,7 +137,10 @@ impl TaskEncoder {
             events.push(self.update(
                 head,
                 fields.clone().with("text", piece),
-                Position { is_last: false, ..position },
+                Position {
+                    is_last: false,
+                    ..position
+                },
             ));
             (text, position.append) = (rest, true);
         }
@@ -136,7 +150,10 @@ impl TaskEncoder {
     /// Replaces all that the client has of an artifact.
     fn replace(&self, head: &Object, parts: Vec<Object>, events: &mut Vec<Object>) {
         for (place, part) in parts.into_iter().enumerate() {
-            let position = Position { append: place > 0, is_last: false };
+            let position = Position {
+                append: place > 0,
+                is_last: false,
+            };
             match part.string("text") {
                 Some(text) => self.text_updates(head, &part, &text, position, events),
                 None => events.push(self.update(head, part, position)),
@@ -147,25 +164,41 @@ impl TaskEncoder {
     /// Ends the open artifacts. The last update replaces its artifact with the whole, since Google's ADK keeps no other.
     fn end_artifacts(&self, parts: &[Part], events: &mut Vec<Object>) {
         for artifact in artifacts(parts) {
-            if artifact.parts.last().is_some_and(|last| ends_artifact(last, &A2A.extra(last))) {
+            if artifact
+                .parts
+                .last()
+                .is_some_and(|last| ends_artifact(last, &A2A.extra(last)))
+            {
                 continue;
             }
-            let whole = artifact.head.clone().with("parts", &artifact.written_parts());
+            let whole = artifact
+                .head
+                .clone()
+                .with("parts", &artifact.written_parts());
             if whole.bytes() > TASK_BYTES_MAX {
-                let position = Position { append: true, is_last: true };
+                let position = Position {
+                    append: true,
+                    is_last: true,
+                };
                 events.push(self.update(&artifact.head, object! { "text": "" }, position));
                 continue;
             }
-            let update =
-                object! { "artifact": whole, "append": false, "lastChunk": true }.or(self.view.ids());
-            events.push(response(&self.request, &object! { "artifactUpdate": update }));
+            let update = object! { "artifact": whole, "append": false, "lastChunk": true }
+                .or(self.view.ids());
+            events.push(response(
+                &self.request,
+                &object! { "artifactUpdate": update },
+            ));
         }
     }
 
     /// Writes a part that only adds tokens to an open text. Returns false for any other part.
     fn token(&mut self, part: &Part, events: &mut Vec<Object>) -> bool {
         let seq = seq_of(part);
-        let Some(text) = self.texts.get_mut(&seq).filter(|text| text.extra.as_ref() == part.get("extra"))
+        let Some(text) = self
+            .texts
+            .get_mut(&seq)
+            .filter(|text| text.extra.as_ref() == part.get("extra"))
         else {
             return false;
         };
@@ -175,7 +208,10 @@ impl TaskEncoder {
                 &text.head,
                 &text.fields,
                 delta,
-                Position { append: true, is_last: false },
+                Position {
+                    append: true,
+                    is_last: false,
+                },
                 events,
             );
         }
@@ -185,15 +221,36 @@ impl TaskEncoder {
     fn artifact_part(&mut self, part: &Part, head: Object, is_new: bool, events: &mut Vec<Object>) {
         let extra = A2A.extra(part);
         let is_first = self.artifacts.insert(head.text("artifactId").into());
-        let replaces = if is_new { extra.is(REPLACES) } else { part.kind != PartKind::Text };
-        let position = Position { append: !is_first && !replaces, is_last: ends_artifact(part, &extra) };
+        let replaces = if is_new {
+            extra.is(REPLACES)
+        } else {
+            part.kind != PartKind::Text
+        };
+        let position = Position {
+            append: !is_first && !replaces,
+            is_last: ends_artifact(part, &extra),
+        };
         if part.kind != PartKind::Text {
             return events.extend(write_part(part).map(|part| self.update(&head, part, position)));
         }
         let mut sent = self.texts.get(&seq_of(part)).map_or(0, |text| text.sent);
         let fields = own_fields(part);
-        self.text_updates(&head, &fields, unsent(part.text(), &mut sent), position, events);
-        self.texts.insert(seq_of(part), Text { sent, extra: part.get("extra").cloned(), head, fields });
+        self.text_updates(
+            &head,
+            &fields,
+            unsent(part.text(), &mut sent),
+            position,
+            events,
+        );
+        self.texts.insert(
+            seq_of(part),
+            Text {
+                sent,
+                extra: part.get("extra").cloned(),
+                head,
+                fields,
+            },
+        );
     }
 }
 
@@ -207,13 +264,18 @@ impl Encoder for TaskEncoder {
             self.asked = open_questions(parts);
             self.is_working = false;
         }
-        let task = self.view.with_status(parts, self.view.waiting(parts, &self.asked));
+        let task = self
+            .view
+            .with_status(parts, self.view.waiting(parts, &self.asked));
         self.view.message = None;
         self.view.steering.clear();
         if task.bytes() <= TASK_BYTES_MAX {
             return events.push(response(&self.request, &object! { "task": task }));
         }
-        events.push(response(&self.request, &object! { "task": task.without(&["artifacts", "history"]) }));
+        events.push(response(
+            &self.request,
+            &object! { "task": task.without(&["artifacts", "history"]) },
+        ));
         artifacts(parts)
             .iter()
             .for_each(|artifact| self.replace(&artifact.head, artifact.written_parts(), events));
@@ -221,7 +283,8 @@ impl Encoder for TaskEncoder {
 
     fn part(&mut self, part: &Part, events: &mut Vec<Object>) {
         if part.kind == PartKind::Answer {
-            self.asked.retain(|question| part.string("question").as_ref() != Some(&question.id));
+            self.asked
+                .retain(|question| part.string("question").as_ref() != Some(&question.id));
         }
         let working = || object! { "state": State::Working.as_str() };
         if self.asked.is_empty() && !std::mem::replace(&mut self.is_working, true) {
@@ -236,15 +299,19 @@ impl Encoder for TaskEncoder {
         if let Some(head) = head_of(part) {
             self.artifact_part(part, head, is_new, events);
         } else if extra.has(STATUS) && extra.text(STATUS) != State::Completed.as_str() {
-            let message = self.view.said(seq_of(part), write_part(part).as_slice(), &extra);
+            let message = self
+                .view
+                .said(seq_of(part), write_part(part).as_slice(), &extra);
             events.push(self.status(&working().with("message", &message)));
         }
     }
 
     fn restart(&mut self, kept: &[Part], discarded: &[Part], events: &mut Vec<Object>) -> Flow {
         let kept = artifacts(kept);
-        let kept: HashMap<_, _> =
-            kept.iter().map(|artifact| (artifact.head.string("artifactId"), artifact)).collect();
+        let kept: HashMap<_, _> = kept
+            .iter()
+            .map(|artifact| (artifact.head.string("artifactId"), artifact))
+            .collect();
         for changed in artifacts(discarded) {
             // An artifact can neither be removed nor be without parts.
             let rest = kept

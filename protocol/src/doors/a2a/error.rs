@@ -35,7 +35,11 @@ pub struct Error {
 
 impl Code {
     pub fn saying(self, message: impl Into<String>) -> Error {
-        Error { code: self, message: message.into(), refusal: None }
+        Error {
+            code: self,
+            message: message.into(),
+            refusal: None,
+        }
     }
 }
 
@@ -67,21 +71,29 @@ impl Error {
 
     #[must_use]
     pub fn status(&self) -> u16 {
-        self.refusal.as_ref().map_or(200, |refusal| refusal.code.http_status())
+        self.refusal
+            .as_ref()
+            .map_or(200, |refusal| refusal.code.http_status())
     }
 
     #[must_use]
     pub fn response(&self, id: &Json) -> Object {
         let Code(code, reason) = self.code;
         let details = object! { "@type": "type.googleapis.com/google.rpc.ErrorInfo", "reason": reason, "domain": "a2a-protocol.org" };
-        envelope(id).with("error", &object! { "code": code, "message": self.message, "data": [details] })
+        envelope(id).with(
+            "error",
+            &object! { "code": code, "message": self.message, "data": [details] },
+        )
     }
 }
 
 /// The status and the body for a refusal before the call was read.
 #[must_use]
 pub fn refused(refusal: &Refusal) -> (u16, Object) {
-    (refusal.code.http_status(), Error::from(refusal.clone()).response(&Json::null()))
+    (
+        refusal.code.http_status(),
+        Error::from(refusal.clone()).response(&Json::null()),
+    )
 }
 
 fn envelope(id: &Json) -> Object {

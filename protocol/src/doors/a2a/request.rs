@@ -25,7 +25,10 @@ const PAGE_SIZE_MAX: usize = 100;
 pub enum Call {
     Send(Box<SendCall>),
     Subscribe(String),
-    Get { task: String, history_length: Option<usize> },
+    Get {
+        task: String,
+        history_length: Option<usize>,
+    },
     List(ListCall),
     Cancel(String),
 }
@@ -59,7 +62,12 @@ pub struct ListCall {
 }
 
 /// Reads a call. Also returns the call's id as the client wrote it, since an error has to repeat that id too.
-pub fn read(body: &[u8], content_type: &str, version: &str, depth_max: usize) -> (Json, Result<Call, Error>) {
+pub fn read(
+    body: &[u8],
+    content_type: &str,
+    version: &str,
+    depth_max: usize,
+) -> (Json, Result<Call, Error>) {
     let envelope = Object::read(body, depth_max);
     let id = envelope
         .as_ref()
@@ -75,7 +83,9 @@ pub fn read(body: &[u8], content_type: &str, version: &str, depth_max: usize) ->
             Err(VERSION_NOT_SUPPORTED.saying("this server supports only A2A 1.0"))
         }
         Ok(envelope)
-            if id.is_some() && envelope.text("jsonrpc") == "2.0" && envelope.string("method").is_some() =>
+            if id.is_some()
+                && envelope.text("jsonrpc") == "2.0"
+                && envelope.string("method").is_some() =>
         {
             read_call(&envelope)
         }
@@ -90,24 +100,35 @@ fn read_call(envelope: &Object) -> Result<Call, Error> {
         "SendMessage" => Call::Send(Box::new(SendCall::read(&params, false)?)),
         "SendStreamingMessage" => Call::Send(Box::new(SendCall::read(&params, true)?)),
         "SubscribeToTask" => Call::Subscribe(params.required("id")?),
-        "GetTask" => {
-            Call::Get { task: params.required("id")?, history_length: params.optional("historyLength")? }
-        }
+        "GetTask" => Call::Get {
+            task: params.required("id")?,
+            history_length: params.optional("historyLength")?,
+        },
         "ListTasks" => Call::List(ListCall::read(&params)?),
         "CancelTask" => Call::Cancel(params.required("id")?),
-        "GetExtendedAgentCard" => return Err(UNSUPPORTED.saying("this agent has no extended agent card")),
+        "GetExtendedAgentCard" => {
+            return Err(UNSUPPORTED.saying("this agent has no extended agent card"));
+        }
         method if method.contains("TaskPushNotificationConfig") => return Err(no_push()),
-        _ => return Err(METHOD_NOT_FOUND.saying("Method not found: this server supports only A2A 1.0")),
+        _ => {
+            return Err(
+                METHOD_NOT_FOUND.saying("Method not found: this server supports only A2A 1.0")
+            );
+        }
     })
 }
 
 fn no_push() -> Error {
-    NO_PUSH.saying("push notifications are not supported: subscribe to the task, or use Muster's webhooks")
+    NO_PUSH.saying(
+        "push notifications are not supported: subscribe to the task, or use Muster's webhooks",
+    )
 }
 
 /// Protobuf has an empty string for an absent one.
 fn given(fields: &Object, name: &str) -> Result<Option<String>, Refusal> {
-    Ok(fields.optional::<String>(name)?.filter(|text| !text.is_empty()))
+    Ok(fields
+        .optional::<String>(name)?
+        .filter(|text| !text.is_empty()))
 }
 
 impl SendCall {
@@ -125,7 +146,8 @@ impl SendCall {
         if parts.is_empty() {
             return Err(invalid("message.parts", "must not be empty").into());
         }
-        let id = given(&sent, "messageId")?.ok_or_else(|| invalid("message.messageId", "is missing"))?;
+        let id =
+            given(&sent, "messageId")?.ok_or_else(|| invalid("message.messageId", "is missing"))?;
         let extra = A2A.wrap(sent.without(&["messageId", "contextId", "taskId", "role", "parts"]));
         let reply = match configuration.optional("returnImmediately")? {
             _ if is_streamed => Reply::Streamed,
@@ -141,7 +163,12 @@ impl SendCall {
             options: params
                 .without(&["message", "configuration", "tenant"])
                 .with("configuration", &for_worker),
-            message: Message { id: Some(id), parts, extra, ..Message::default() },
+            message: Message {
+                id: Some(id),
+                parts,
+                extra,
+                ..Message::default()
+            },
             sent,
         })
     }
@@ -156,12 +183,20 @@ impl SendCall {
     /// The message as the text of a steering message.
     #[must_use]
     pub fn text(&self) -> String {
-        self.message.parts.iter().filter_map(text_or_data).collect::<Vec<_>>().join("\n")
+        self.message
+            .parts
+            .iter()
+            .filter_map(text_or_data)
+            .collect::<Vec<_>>()
+            .join("\n")
     }
 
     #[must_use]
     pub fn has_files(&self) -> bool {
-        self.message.parts.iter().any(|part| part.kind == PartKind::File)
+        self.message
+            .parts
+            .iter()
+            .any(|part| part.kind == PartKind::File)
     }
 
     /// Whether the same message has answered before. A retry of that message must not answer the next question too.
@@ -172,26 +207,46 @@ impl SendCall {
     }
 
     fn answer_extra(&self) -> Object {
-        self.sent.only(&["messageId", "parts", "metadata", "extensions"])
+        self.sent
+            .only(&["messageId", "parts", "metadata", "extensions"])
     }
 
     /// The message as answers. The list is empty if no question is open, and the message then steers.
-    pub fn answers(&self, open: &[Question], respondent: Respondent) -> Result<Vec<Answer>, Refusal> {
-        let data = || self.message.parts.iter().filter_map(|part| part.get("data"));
+    pub fn answers(
+        &self,
+        open: &[Question],
+        respondent: Respondent,
+    ) -> Result<Vec<Answer>, Refusal> {
+        let data = || {
+            self.message
+                .parts
+                .iter()
+                .filter_map(|part| part.get("data"))
+        };
         if let Some(listed) = data().find(|data| Object::of(Some(data)).has("answers")) {
             return Ok(read_object::<AnswersRequest>(listed.as_str())?.answers);
         }
-        let Some(question) = first_for(open, respondent) else { return Ok(Vec::new()) };
+        let Some(question) = first_for(open, respondent) else {
+            return Ok(Vec::new());
+        };
         // Google's ADK marks what the person has typed, and adds what other agents have said since.
         let is_typed = |part: &&Part| own_fields(part).object("metadata").is("is_user_input");
         let has_marks = self.message.parts.iter().any(|part| is_typed(&part));
-        let text: String =
-            self.message.parts.iter().filter(|part| !has_marks || is_typed(part)).map(Part::text).collect();
+        let text: String = self
+            .message
+            .parts
+            .iter()
+            .filter(|part| !has_marks || is_typed(part))
+            .map(Part::text)
+            .collect();
         let given = match data().next().filter(|_| text.is_empty()) {
             Some(data) => data_answer(question, &response_in(data, &self.message.parts)),
             None => typed_answer(question, &text),
         };
-        Ok(vec![Answer { extra: A2A.wrap(self.answer_extra()), ..given }])
+        Ok(vec![Answer {
+            extra: A2A.wrap(self.answer_extra()),
+            ..given
+        }])
     }
 }
 
@@ -204,7 +259,9 @@ fn response_in(data: &Json, parts: &[Part]) -> Json {
     }
     let call = Object::of(Some(data));
     let response = call.object("response");
-    let result = response.get("result").filter(|_| response.fields().count() == 1);
+    let result = response
+        .get("result")
+        .filter(|_| response.fields().count() == 1);
     result.cloned().unwrap_or_else(|| call.json("response"))
 }
 
@@ -218,7 +275,10 @@ fn data_answer(question: &Question, data: &Json) -> Answer {
         .or(fields.get("confirmed"))
         .and_then(|decision| decision.parse::<bool>().ok())
     {
-        Some(is_approved) => Answer { reason: fields.string("reason"), ..answer(question, &is_approved) },
+        Some(is_approved) => Answer {
+            reason: fields.string("reason"),
+            ..answer(question, &is_approved)
+        },
         None => text_answer(question, &as_text(data)),
     }
 }
@@ -227,7 +287,13 @@ fn data_answer(question: &Question, data: &Json) -> Answer {
 fn typed_answer(question: &Question, text: &str) -> Answer {
     let is_approval = question.kind == QuestionKind::Approval;
     let wants_boolean = is_approval || Object::of(question.schema.as_ref()).kind() == "boolean";
-    if let Some(decision) = text.trim().to_ascii_lowercase().parse::<bool>().ok().filter(|_| wants_boolean) {
+    if let Some(decision) = text
+        .trim()
+        .to_ascii_lowercase()
+        .parse::<bool>()
+        .ok()
+        .filter(|_| wants_boolean)
+    {
         return answer(question, &decision);
     }
     match serde_json::from_str::<Json>(text) {
@@ -246,19 +312,28 @@ impl ListCall {
         let state = params.get("status").filter(|state| {
             !["0", "\"TASK_STATE_UNSPECIFIED\"", "\"UNRECOGNIZED\""].contains(&state.as_str())
         });
-        let changed_after =
-            given(params, "statusTimestampAfter")?.map(|text| Timestamp::parse(&text)).transpose();
-        let after = given(params, "pageToken")?.map(|token| token.parse()).transpose();
+        let changed_after = given(params, "statusTimestampAfter")?
+            .map(|text| Timestamp::parse(&text))
+            .transpose();
+        let after = given(params, "pageToken")?
+            .map(|token| token.parse())
+            .transpose();
         Ok(Self {
             context: given(params, "contextId")?,
             state: state
-                .map(|state| State::read(state).ok_or_else(|| invalid("status", "must be an A2A task state")))
+                .map(|state| {
+                    State::read(state).ok_or_else(|| invalid("status", "must be an A2A task state"))
+                })
                 .transpose()?,
             changed_after: changed_after
                 .map_err(|_| invalid("statusTimestampAfter", "must be a time in ISO 8601"))?,
             page_size,
-            after: after
-                .map_err(|_| invalid("pageToken", "must be the `nextPageToken` from an earlier response"))?,
+            after: after.map_err(|_| {
+                invalid(
+                    "pageToken",
+                    "must be the `nextPageToken` from an earlier response",
+                )
+            })?,
             history_length: params.optional("historyLength")?,
             with_artifacts: params.optional("includeArtifacts")?.unwrap_or(false),
         })
@@ -267,7 +342,9 @@ impl ListCall {
     #[must_use]
     pub fn matches(&self, task: &Task) -> bool {
         self.state.is_none_or(|state| state == State::of(task))
-            && self.changed_after.is_none_or(|after| task.updated_at >= after)
+            && self
+                .changed_after
+                .is_none_or(|after| task.updated_at >= after)
     }
 
     #[must_use]

@@ -43,19 +43,31 @@ impl State {
 
     pub(super) fn of(task: &Task) -> Self {
         let waiting = task.questions().next().map(Self::of_question);
-        Ending::of(task).as_ref().map(Self::of_ending).or(waiting).unwrap_or_else(|| Self::of_running(task))
+        Ending::of(task)
+            .as_ref()
+            .map(Self::of_ending)
+            .or(waiting)
+            .unwrap_or_else(|| Self::of_running(task))
     }
 
     fn of_running(task: &Task) -> Self {
         let was_claimed = task.status != TaskStatus::Pending
             || task.queue.as_ref().is_some_and(|record| record.attempt > 0);
-        if was_claimed { Self::Working } else { Self::Submitted }
+        if was_claimed {
+            Self::Working
+        } else {
+            Self::Submitted
+        }
     }
 
     fn of_question(question: &Question) -> Self {
         let needs_credential =
             A2A.fields_in(question.extra.as_ref()).text("state") == Self::AuthRequired.as_str();
-        if needs_credential { Self::AuthRequired } else { Self::InputRequired }
+        if needs_credential {
+            Self::AuthRequired
+        } else {
+            Self::InputRequired
+        }
     }
 
     fn of_ending(ending: &Ending) -> Self {
@@ -95,9 +107,21 @@ pub struct TaskView {
 impl TaskView {
     /// The view of a task that nobody has claimed yet.
     #[must_use]
-    pub fn of_new(turn: Turn, context: String, now: Timestamp, history_length: Option<usize>) -> Self {
+    pub fn of_new(
+        turn: Turn,
+        context: String,
+        now: Timestamp,
+        history_length: Option<usize>,
+    ) -> Self {
         let id = turn.id;
-        let message = Turn { context: None, ..turn }.into_messages().next().as_ref().map(write_message);
+        let message = Turn {
+            context: None,
+            ..turn
+        }
+        .into_messages()
+        .next()
+        .as_ref()
+        .map(write_message);
         let history_length = history_length.unwrap_or(usize::MAX);
         Self {
             id,
@@ -111,7 +135,12 @@ impl TaskView {
     }
 
     #[must_use]
-    pub fn of(task: &Task, context: String, steering: &[Note], history_length: Option<usize>) -> Self {
+    pub fn of(
+        task: &Task,
+        context: String,
+        steering: &[Note],
+        history_length: Option<usize>,
+    ) -> Self {
         let message = |note: &Note| object! { "messageId": note.id, "role": "ROLE_USER", "parts": [object! { "text": note.content }] };
         Self {
             running: State::of_running(task),
@@ -127,26 +156,46 @@ impl TaskView {
     /// A message of the agent. `relayed` has the fields of a relayed server's message.
     pub(super) fn said(&self, seq: u64, parts: &[Object], relayed: &Object) -> Option<Object> {
         let own = object! { "messageId": format!("{}-{seq}", self.id), "role": "ROLE_AGENT", "parts": parts };
-        (!parts.is_empty())
-            .then(|| relayed.only(&["messageId", "metadata", "extensions"]).or(own).or(self.ids()))
+        (!parts.is_empty()).then(|| {
+            relayed
+                .only(&["messageId", "metadata", "extensions"])
+                .or(own)
+                .or(self.ids())
+        })
     }
 
     pub(super) fn waiting(&self, parts: &[Part], open: &[Question]) -> Object {
-        let Some(first) = open.first() else { return object! { "state": self.running.as_str() } };
+        let Some(first) = open.first() else {
+            return object! { "state": self.running.as_str() };
+        };
         let relayed = A2A.fields_in(first.extra.as_ref()).object("message");
         let mut said = relayed.objects("parts");
-        said.extend(said.is_empty().then(|| object! { "text": prompts(open, parts) }));
-        let questions: Vec<Question> =
-            open.iter().map(|question| Question { extra: None, ..question.clone() }).collect();
+        said.extend(
+            said.is_empty()
+                .then(|| object! { "text": prompts(open, parts) }),
+        );
+        let questions: Vec<Question> = open
+            .iter()
+            .map(|question| Question {
+                extra: None,
+                ..question.clone()
+            })
+            .collect();
         said.push(object! { "data": object! { "questions": questions } });
         object! { "state": State::of_question(first).as_str(), "message": self.said(parts.last().map_or(0, seq_of), &said, &relayed) }
     }
 
     pub(super) fn ended(&self, parts: &[Part], ending: &Ending) -> Object {
-        let last_words: Vec<&Part> =
-            parts.iter().filter(|part| A2A.extra(part).text(STATUS) == State::Completed.as_str()).collect();
+        let last_words: Vec<&Part> = parts
+            .iter()
+            .filter(|part| A2A.extra(part).text(STATUS) == State::Completed.as_str())
+            .collect();
         // A relayed server's last message is a `raw` part if it only repeats an artifact.
-        let repeated = parts.last().and_then(|last| A2A.event(last)).unwrap_or_default().object("message");
+        let repeated = parts
+            .last()
+            .and_then(|last| A2A.event(last))
+            .unwrap_or_default()
+            .object("message");
         let said = match ending.status {
             TaskStatus::Failed => vec![object! { "text": failure(ending).1 }],
             _ if last_words.is_empty() => repeated.objects("parts"),
@@ -159,10 +208,23 @@ impl TaskView {
     pub(super) fn with_status(&self, parts: &[Part], status: Object) -> Object {
         let artifacts: Vec<Object> = artifacts(parts)
             .iter()
-            .map(|artifact| artifact.head.clone().with("parts", &artifact.written_parts()))
+            .map(|artifact| {
+                artifact
+                    .head
+                    .clone()
+                    .with("parts", &artifact.written_parts())
+            })
             .collect();
-        let answers = parts.iter().filter(|part| part.kind == PartKind::Answer).map(write_answer);
-        let history = self.message.iter().cloned().chain(answers).chain(self.steering.iter().cloned());
+        let answers = parts
+            .iter()
+            .filter(|part| part.kind == PartKind::Answer)
+            .map(write_answer);
+        let history = self
+            .message
+            .iter()
+            .cloned()
+            .chain(answers)
+            .chain(self.steering.iter().cloned());
         let history: Vec<Object> = history.map(|message| self.ids().or(message)).collect();
         let history = &history[history.len().saturating_sub(self.history_length)..];
         object! {
@@ -178,9 +240,10 @@ impl TaskView {
     #[must_use]
     pub fn show(&self, output: &Output) -> Object {
         let parts = output.parts();
-        let status = output
-            .ending()
-            .map_or_else(|| self.waiting(parts, &output.questions()), |ending| self.ended(parts, ending));
+        let status = output.ending().map_or_else(
+            || self.waiting(parts, &output.questions()),
+            |ending| self.ended(parts, ending),
+        );
         self.with_status(parts, status)
     }
 }

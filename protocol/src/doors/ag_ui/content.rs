@@ -19,12 +19,21 @@ pub(super) fn read(message: &Object) -> Result<Vec<Part>, Refusal> {
 fn read_item(item: &Object) -> Result<Part, Refusal> {
     let kind: String = item.required("type")?;
     if kind == "text" {
-        return Ok(AG_UI.with_extra(Part::of_text(item.required("text")?), item.without(&["text"])));
+        return Ok(AG_UI.with_extra(
+            Part::of_text(item.required("text")?),
+            item.without(&["text"]),
+        ));
     }
     let source = match kind.as_str() {
         // The form before 1.0.
-        "binary" if item.has("data") => item.clone().with("type", "data").with("value", &item.get("data")),
-        "binary" => item.clone().with("type", "url").with("value", &item.get("url")),
+        "binary" if item.has("data") => item
+            .clone()
+            .with("type", "data")
+            .with("value", &item.get("data")),
+        "binary" => item
+            .clone()
+            .with("type", "url")
+            .with("value", &item.get("url")),
         _ => item.object("source"),
     };
     let url = match (&*source.kind(), source.string("value")) {
@@ -32,27 +41,43 @@ fn read_item(item: &Object) -> Result<Part, Refusal> {
         ("data", Some(data)) => format!("data:{};base64,{data}", source.text("mimeType")),
         _ => return Ok(AG_UI.raw(item)),
     };
-    let media_type = source
-        .string("mimeType")
-        .unwrap_or_else(|| format!("{}/*", if MEDIA[..3].contains(&&*kind) { &kind } else { "*" }));
-    let extra = if kind == "binary" { Object::default() } else { item.without(&["source"]) };
+    let media_type = source.string("mimeType").unwrap_or_else(|| {
+        format!(
+            "{}/*",
+            if MEDIA[..3].contains(&&*kind) {
+                &kind
+            } else {
+                "*"
+            }
+        )
+    });
+    let extra = if kind == "binary" {
+        Object::default()
+    } else {
+        item.without(&["source"])
+    };
     // AG-UI 1.0 has no field for a file's name. assistant-ui and CopilotKit both put it into the metadata.
-    let name = item.string("filename").or_else(|| item.object("metadata").string("filename"));
+    let name = item
+        .string("filename")
+        .or_else(|| item.object("metadata").string("filename"));
     Ok(AG_UI.with_extra(file_part(&url, Some(media_type), name), extra))
 }
 
 pub(super) fn write(parts: &[Part]) -> Json {
-    if parts
-        .iter()
-        .all(|part| matches!(part.kind, PartKind::Text | PartKind::Data) && AG_UI.extra(part).is_empty())
-    {
+    if parts.iter().all(|part| {
+        matches!(part.kind, PartKind::Text | PartKind::Data) && AG_UI.extra(part).is_empty()
+    }) {
         return Json::of(&text(parts));
     }
     Json::of(&parts.iter().filter_map(write_item).collect::<Vec<_>>())
 }
 
 pub(super) fn text(parts: &[Part]) -> String {
-    parts.iter().filter_map(text_or_data).collect::<Vec<_>>().join("\n")
+    parts
+        .iter()
+        .filter_map(text_or_data)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 /// Only text and media, since a user may have written any `raw` part and any `extra`.
@@ -63,16 +88,28 @@ fn write_item(part: &Part) -> Option<Object> {
             let url = part.string("url")?;
             let media_type = part.string("media_type")?;
             let source = match base64_in(&url) {
-                Some((_, data)) => object! { "type": "data", "value": data, "mimeType": media_type },
+                Some((_, data)) => {
+                    object! { "type": "data", "value": data, "mimeType": media_type }
+                }
                 None => {
                     object! { "type": "url", "value": url, "mimeType": (!media_type.ends_with('*')).then_some(&media_type) }
                 }
             };
-            let kind = MEDIA[..3].iter().find(|kind| media_type.starts_with(**kind)).unwrap_or(&"document");
+            let kind = MEDIA[..3]
+                .iter()
+                .find(|kind| media_type.starts_with(**kind))
+                .unwrap_or(&"document");
             let named = part.string("name").map(|name| object! { "filename": name });
-            AG_UI.extra(part).with("source", &source).or(object! { "type": kind, "metadata": named })
+            AG_UI
+                .extra(part)
+                .with("source", &source)
+                .or(object! { "type": kind, "metadata": named })
         }
-        _ => return Some(object! { "type": "text", "text": text_or_data(part)? }.or(AG_UI.extra(part))),
+        _ => {
+            return Some(
+                object! { "type": "text", "text": text_or_data(part)? }.or(AG_UI.extra(part)),
+            );
+        }
     };
     Some(item).filter(|item| MEDIA.contains(&&*item.kind()))
 }

@@ -19,7 +19,14 @@ use crate::tasks::record::questions::{Question, QuestionKind};
 /// model response into each `rawEvent`.
 const OF_TRANSPORT: &[&str] = &["timestamp", "rawEvent"];
 /// The fields of an event that a part holds itself, and that therefore stay out of its `extra`.
-const OF_PARTS: &[&str] = &["type", "delta", "role", "toolCallId", "toolCallName", "subagentRunId"];
+const OF_PARTS: &[&str] = &[
+    "type",
+    "delta",
+    "role",
+    "toolCallId",
+    "toolCallName",
+    "subagentRunId",
+];
 
 #[must_use]
 pub fn exchange(claimed: &Claimed) -> Exchange {
@@ -34,11 +41,16 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
     let messages = for_model(&history);
     let turns = claimed.earlier.iter().chain([&claimed.turn]);
     let changes = if claimed.forbids("state") {
-        state::from_last_snapshot(turns.flat_map(|turn| state::events(None, &turn.parts)).collect())
+        state::from_last_snapshot(
+            turns
+                .flat_map(|turn| state::events(None, &turn.parts))
+                .collect(),
+        )
     } else {
         state::events_of(turns)
     };
-    let options = langgraph::with_answer(claimed.options(AG_UI, REQUEST_FIELDS), &claimed.turn.parts);
+    let options =
+        langgraph::with_answer(claimed.options(AG_UI, REQUEST_FIELDS), &claimed.turn.parts);
     let run_id = uuid::Builder::from_random_bytes(id_of(&[
         claimed.turn.id.as_bytes(),
         &claimed.attempt.to_be_bytes(),
@@ -53,8 +65,15 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
     let usual = object! { "tools": [(); 0], "context": [(); 0], "forwardedProps": Object::default(), "protocolVersion": "1.0" };
     let open_calls = open_calls(&claimed.turn.parts);
     let decoder = RunDecoder {
-        client_tools: options.objects("tools").iter().filter_map(|tool| tool.string("name")).collect(),
-        seen_message_ids: messages.iter().filter_map(|message| message.string("id")).collect(),
+        client_tools: options
+            .objects("tools")
+            .iter()
+            .filter_map(|tool| tool.string("name"))
+            .collect(),
+        seen_message_ids: messages
+            .iter()
+            .filter_map(|message| message.string("id"))
+            .collect(),
         earlier_calls: open_calls.clone(),
         open_calls,
         is_of_end_user: claimed.is_of_end_user,
@@ -82,13 +101,19 @@ fn for_model(history: &[Message]) -> Vec<Object> {
     let answers: HashSet<&str> = history.iter().map(Message::id).collect();
     let is_unnamed = |message: &Object| {
         let id = message.text("id");
-        let is_ours =
-            answers.contains(&*id) || id.rsplit_once('-').is_some_and(|(answer, _)| answers.contains(answer));
+        let is_ours = answers.contains(&*id)
+            || id
+                .rsplit_once('-')
+                .is_some_and(|(answer, _)| answers.contains(answer));
         is_ours && message.text("role") == "assistant" && !message.has("subagentRunId")
     };
-    let neighbours = messages
-        .chunk_by(|message, next| !message.has("toolCalls") && is_unnamed(message) && is_unnamed(next));
-    alternating(neighbours.map(joined), |role, text, id| object! { "id": id, "role": role, "content": text })
+    let neighbours = messages.chunk_by(|message, next| {
+        !message.has("toolCalls") && is_unnamed(message) && is_unnamed(next)
+    });
+    alternating(
+        neighbours.map(joined),
+        |role, text, id| object! { "id": id, "role": role, "content": text },
+    )
 }
 
 /// The answers to the last interrupts, unless a run has finished a step since those answers.
@@ -96,19 +121,32 @@ fn resume(parts: &[Part]) -> Vec<Object> {
     let questions: Vec<Question> = parts
         .iter()
         .flat_map(asked_in)
-        .filter(|question| question.kind != QuestionKind::Tool && langgraph::event(question).is_none())
+        .filter(|question| {
+            question.kind != QuestionKind::Tool && langgraph::event(question).is_none()
+        })
         .collect();
-    let since = parts.iter().rposition(|part| part.kind != PartKind::Answer).map_or(0, |place| place + 1);
+    let since = parts
+        .iter()
+        .rposition(|part| part.kind != PartKind::Answer)
+        .map_or(0, |place| place + 1);
     let entry = |answer: &Part| {
-        let question =
-            questions.iter().find(|question| answer.string("question").as_ref() == Some(&question.id))?;
-        let id = AG_UI.fields_in(question.extra.as_ref()).string("id").unwrap_or_else(|| question.id.clone());
+        let question = questions
+            .iter()
+            .find(|question| answer.string("question").as_ref() == Some(&question.id))?;
+        let id = AG_UI
+            .fields_in(question.extra.as_ref())
+            .string("id")
+            .unwrap_or_else(|| question.id.clone());
         let sent = AG_UI.extra(answer).only(&["status", "payload", "metadata"]);
         let is_approval = question.kind == QuestionKind::Approval;
         let entry = match answer.get("value") {
-            _ if sent.has("status") && (!is_approval || approves(&sent) == answer.is("value")) => sent,
+            _ if sent.has("status") && (!is_approval || approves(&sent) == answer.is("value")) => {
+                sent
+            }
             None => object! { "status": "cancelled" },
-            Some(value) if is_approval && Object::of(question.schema.as_ref()).kind() != "boolean" => {
+            Some(value)
+                if is_approval && Object::of(question.schema.as_ref()).kind() != "boolean" =>
+            {
                 object! { "status": "resolved", "payload": object! { "approved": value, "reason": answer.get("reason") } }
             }
             Some(value) => object! { "status": "resolved", "payload": value },
@@ -150,7 +188,10 @@ struct RunDecoder {
 impl RunDecoder {
     /// A new message begins a step once all calls have their results.
     fn before_message(&mut self, parts: &mut Vec<Part>) {
-        if self.open_calls.is_empty() && self.open.is_empty() && std::mem::take(&mut self.has_results) {
+        if self.open_calls.is_empty()
+            && self.open.is_empty()
+            && std::mem::take(&mut self.has_results)
+        {
             parts.push(Part::new(PartKind::Step));
         }
     }
@@ -163,7 +204,9 @@ impl RunDecoder {
         parts: &mut Vec<Part>,
     ) -> Result<usize, Refusal> {
         self.before_message(parts);
-        let part = Part::new(kind).with("id", &id).with_some("parent", event.string("subagentRunId"));
+        let part = Part::new(kind)
+            .with("id", &id)
+            .with_some("parent", event.string("subagentRunId"));
         let mut extra = event.without(OF_PARTS);
         let mut first = part.clone();
         if kind == PartKind::ToolCall {
@@ -176,7 +219,12 @@ impl RunDecoder {
         }
         self.seen_message_ids.insert(id.clone());
         parts.push(AG_UI.with_extra(first, extra));
-        self.open.push(Open { id, part, is_chunked: event.kind().ends_with("_CHUNK"), has_text: false });
+        self.open.push(Open {
+            id,
+            part,
+            is_chunked: event.kind().ends_with("_CHUNK"),
+            has_text: false,
+        });
         Ok(self.open.len() - 1)
     }
 
@@ -187,13 +235,22 @@ impl RunDecoder {
         event: &Object,
         parts: &mut Vec<Part>,
     ) -> Result<(), Refusal> {
-        let field = if kind == PartKind::ToolCall { "toolCallId" } else { "messageId" };
+        let field = if kind == PartKind::ToolCall {
+            "toolCallId"
+        } else {
+            "messageId"
+        };
         let id: Option<String> = event.optional(field)?;
-        if kind == PartKind::ToolCall && id.as_ref().is_some_and(|id| self.earlier_calls.contains(id)) {
+        if kind == PartKind::ToolCall
+            && id
+                .as_ref()
+                .is_some_and(|id| self.earlier_calls.contains(id))
+        {
             return Ok(());
         }
-        let is_meant =
-            |open: &Open| open.part.kind == kind && id.as_ref().map_or(open.is_chunked, |id| *id == open.id);
+        let is_meant = |open: &Open| {
+            open.part.kind == kind && id.as_ref().map_or(open.is_chunked, |id| *id == open.id)
+        };
         let place = match (self.open.iter().rposition(is_meant), stage) {
             (Some(place), _) => place,
             (None, "START" | "CHUNK") => {
@@ -201,7 +258,10 @@ impl RunDecoder {
                 self.start(kind, event.required(field)?, event, parts)?
             }
             (None, _) => {
-                return Err(invalid(field, "must refer to a message or tool call that has already started"));
+                return Err(invalid(
+                    field,
+                    "must refer to a message or tool call that has already started",
+                ));
             }
         };
         let delta: Option<String> = if matches!(stage, "CONTENT" | "ARGS") {
@@ -211,17 +271,24 @@ impl RunDecoder {
         };
         let metadata = event.only(&["metadata"]);
         if stage == "END" {
-            parts.push(AG_UI.with_extra(self.open.remove(place).part.with("done", &true), metadata));
+            parts
+                .push(AG_UI.with_extra(self.open.remove(place).part.with("done", &true), metadata));
         } else if let Some(delta) = delta.filter(|delta| !delta.is_empty()) {
             let open = &mut self.open[place];
             if kind == PartKind::ToolCall {
-                self.arguments.entry(open.id.clone()).or_default().push_str(&delta);
+                self.arguments
+                    .entry(open.id.clone())
+                    .or_default()
+                    .push_str(&delta);
             }
             // After a snapshot, a text goes on in a new part.
             let id = (kind != PartKind::ToolCall && !std::mem::replace(&mut open.has_text, true))
                 .then_some(&open.id);
             self.has_text |= kind == PartKind::Text;
-            parts.push(AG_UI.with_extra(open.part.clone().with_text(delta), metadata.with("messageId", &id)));
+            parts.push(AG_UI.with_extra(
+                open.part.clone().with_text(delta),
+                metadata.with("messageId", &id),
+            ));
         }
         Ok(())
     }
@@ -233,7 +300,11 @@ impl RunDecoder {
                 && open.part.get("parent") == event.get("subagentRunId")
                 && !(keeps_calls && open.part.kind == PartKind::ToolCall)
         };
-        parts.extend(self.open.extract_if(.., has_ended).map(|open| open.part.with("done", &true)));
+        parts.extend(
+            self.open
+                .extract_if(.., has_ended)
+                .map(|open| open.part.with("done", &true)),
+        );
     }
 
     fn result(&mut self, message: &Object, parts: &mut Vec<Part>) -> Result<(), Refusal> {
@@ -243,33 +314,47 @@ impl RunDecoder {
         self.earlier_calls.retain(|earlier| *earlier != call);
         self.has_results = true;
         self.has_text = false;
-        let result =
-            Part::new(PartKind::ToolResult).with("call", &call).with("output", &message.json("content"));
-        parts.push(
-            AG_UI.with_extra(
-                result.with_some("parent", message.string("subagentRunId")),
-                result_extra(message),
-            ),
-        );
+        let result = Part::new(PartKind::ToolResult)
+            .with("call", &call)
+            .with("output", &message.json("content"));
+        parts.push(AG_UI.with_extra(
+            result.with_some("parent", message.string("subagentRunId")),
+            result_extra(message),
+        ));
         Ok(())
     }
 
     /// Some servers put results, or their whole answer, only into a snapshot. Other doors need that content as parts.
     fn snapshot(&mut self, event: &Object, parts: &mut Vec<Part>) -> Result<(), Refusal> {
-        for open in self.open.iter_mut().filter(|open| open.part.kind != PartKind::ToolCall) {
-            parts.extend(std::mem::take(&mut open.has_text).then(|| open.part.clone().with("done", &true)));
+        for open in self
+            .open
+            .iter_mut()
+            .filter(|open| open.part.kind != PartKind::ToolCall)
+        {
+            parts.extend(
+                std::mem::take(&mut open.has_text).then(|| open.part.clone().with("done", &true)),
+            );
         }
         let messages = event.list("messages")?;
-        let since =
-            messages.iter().rposition(|message| message.text("role") == "user").map_or(0, |place| place + 1);
+        let since = messages
+            .iter()
+            .rposition(|message| message.text("role") == "user")
+            .map_or(0, |place| place + 1);
         // A text that was streamed may have another id in the snapshot.
         let has_streamed = self.has_text;
         for message in &messages[since..] {
             let is_new = self.seen_message_ids.insert(message.text("id").into());
-            let has_streamed_call =
-                message.objects("toolCalls").iter().any(|call| self.tools.contains_key(&*call.text("id")));
+            let has_streamed_call = message
+                .objects("toolCalls")
+                .iter()
+                .any(|call| self.tools.contains_key(&*call.text("id")));
             match &*message.text("role") {
-                "tool" if self.open_calls.iter().any(|call| *call == message.text("toolCallId")) => {
+                "tool"
+                    if self
+                        .open_calls
+                        .iter()
+                        .any(|call| *call == message.text("toolCallId")) =>
+                {
                     self.result(message, parts)?
                 }
                 "assistant" if is_new && !has_streamed && !has_streamed_call => {
@@ -282,22 +367,32 @@ impl RunDecoder {
             }
         }
         // An end user reads every part, and a server repeats the backend's instructions in its snapshot.
-        let is_shown =
-            |message: &&Object| !self.is_of_end_user || !INSTRUCTIONS.contains(&&*message.text("role"));
+        let is_shown = |message: &&Object| {
+            !self.is_of_end_user || !INSTRUCTIONS.contains(&&*message.text("role"))
+        };
         let shown: Vec<Object> = messages.iter().filter(is_shown).cloned().collect();
         parts.push(AG_UI.raw(&event.clone().with("messages", &shown)));
         Ok(())
     }
 
     fn finish(&mut self, event: &Object, parts: &mut Vec<Part>) -> Result<Outcome, Refusal> {
-        let mut unanswered = self.open_calls.iter().filter_map(|call| self.arguments.get(call));
+        let mut unanswered = self
+            .open_calls
+            .iter()
+            .filter_map(|call| self.arguments.get(call));
         let outcome = event.object("outcome");
         if outcome.kind() != "cancelled" && !unanswered.all(|arguments| are_whole(arguments)) {
             parts.extend(usage_of_failed(event));
             return Ok(Outcome::Failed(Failure::cut_call()));
         }
-        parts.extend(self.open.drain(..).map(|open| open.part.with("done", &true)));
-        let rest = event.without(&["type", "threadId", "runId", "outcome"]).unless_empty();
+        parts.extend(
+            self.open
+                .drain(..)
+                .map(|open| open.part.with("done", &true)),
+        );
+        let rest = event
+            .without(&["type", "threadId", "runId", "outcome"])
+            .unless_empty();
         parts.extend(rest.map(|rest| AG_UI.raw(&rest.with("type", "RUN_FINISHED"))));
         if outcome.kind() == "cancelled" {
             return Ok(Outcome::Failed(Failure::lasting(
@@ -306,21 +401,38 @@ impl RunDecoder {
             )));
         }
         let interrupts = outcome.list("interrupts")?;
-        if let Some(question) = self.langgraph_question.take().filter(|_| interrupts.is_empty()) {
+        if let Some(question) = self
+            .langgraph_question
+            .take()
+            .filter(|_| interrupts.is_empty())
+        {
             return Ok(Outcome::Asking(vec![question]));
         }
-        let named: Vec<String> = outcome.json("pendingToolCallIds").parse().unwrap_or_default();
+        let named: Vec<String> = outcome
+            .json("pendingToolCallIds")
+            .parse()
+            .unwrap_or_default();
         let is_for_client = |call: &&String| match (named.is_empty(), interrupts.is_empty()) {
             (false, _) => named.contains(call),
             (true, true) => !self.earlier_calls.contains(call),
             // The other calls wait for the interrupts.
             (true, false) => {
-                self.tools.get(*call).is_some_and(|tool| self.client_tools.contains(tool))
-                    && interrupts.iter().all(|interrupt| interrupt.text("toolCallId") != **call)
+                self.tools
+                    .get(*call)
+                    .is_some_and(|tool| self.client_tools.contains(tool))
+                    && interrupts
+                        .iter()
+                        .all(|interrupt| interrupt.text("toolCallId") != **call)
             }
         };
-        let mut questions: Vec<Question> = interrupts.iter().map(question).collect::<Result<_, _>>()?;
-        questions.extend(self.open_calls.iter().filter(is_for_client).map(|call| tool_question(call)));
+        let mut questions: Vec<Question> =
+            interrupts.iter().map(question).collect::<Result<_, _>>()?;
+        questions.extend(
+            self.open_calls
+                .iter()
+                .filter(is_for_client)
+                .map(|call| tool_question(call)),
+        );
         Ok(if questions.is_empty() {
             Outcome::Completed(event.get("result").cloned())
         } else {
@@ -331,7 +443,9 @@ impl RunDecoder {
 
 /// A provider also bills a run that fails.
 fn usage_of_failed(event: &Object) -> Option<Part> {
-    event.has("usage").then(|| AG_UI.raw(&event.only(&["usage"]).with("type", "RUN_ERROR")))
+    event
+        .has("usage")
+        .then(|| AG_UI.raw(&event.only(&["usage"]).with("type", "RUN_ERROR")))
 }
 
 fn question(interrupt: &Object) -> Result<Question, Refusal> {
@@ -361,43 +475,62 @@ fn sub_agent(stage: &str, event: &Object) -> Result<Part, Refusal> {
         .with_some("name", event.string("name"))
         .with_some("parent", event.string("parentSubagentRunId"))
         .with_some("done", (stage != "STARTED").then_some(true));
-    Ok(AG_UI.with_extra(part, event.without(&["type", "subagentRunId", "name", "parentSubagentRunId"])))
+    Ok(AG_UI.with_extra(
+        part,
+        event.without(&["type", "subagentRunId", "name", "parentSubagentRunId"]),
+    ))
 }
 
 impl Decoder for RunDecoder {
     fn event(&mut self, event: &Object, parts: &mut Vec<Part>) -> Result<Option<Outcome>, Refusal> {
         let kind: String = event.required("type")?;
-        let event =
-            &event.filter(|name| !OF_TRANSPORT.contains(&name) && (event.has(name) || name == "snapshot"));
+        let event = &event.filter(|name| {
+            !OF_TRANSPORT.contains(&name) && (event.has(name) || name == "snapshot")
+        });
         match kind.rsplit_once('_').unwrap_or((&kind, "")) {
             ("RUN", "STARTED") => {}
             ("RUN", "FINISHED") => return self.finish(event, parts).map(Some),
             ("RUN", "ERROR") => {
                 parts.extend(usage_of_failed(event));
-                let code = event.string("code").unwrap_or_else(|| "server_error".into());
-                return Ok(Some(Outcome::Failed(Failure::lasting(&code, event.text("message")))));
+                let code = event
+                    .string("code")
+                    .unwrap_or_else(|| "server_error".into());
+                return Ok(Some(Outcome::Failed(Failure::lasting(
+                    &code,
+                    event.text("message"),
+                ))));
             }
             ("TOOL_CALL", "RESULT") => {
                 self.result(&event.clone().with("id", &event.get("messageId")), parts)?
             }
             ("TOOL_CALL", stage) => self.streamed(PartKind::ToolCall, stage, event, parts)?,
             ("TEXT_MESSAGE", stage) => self.streamed(PartKind::Text, stage, event, parts)?,
-            ("REASONING_MESSAGE", stage) => self.streamed(PartKind::Reasoning, stage, event, parts)?,
+            ("REASONING_MESSAGE", stage) => {
+                self.streamed(PartKind::Reasoning, stage, event, parts)?
+            }
             // The reasoning of servers from before 1.0, which has no ids.
             ("THINKING", _) => self.before_message(parts),
-            ("THINKING_TEXT_MESSAGE", _) => parts
-                .extend(event.string("delta").map(|delta| Part::new(PartKind::Reasoning).with_text(delta))),
+            ("THINKING_TEXT_MESSAGE", _) => parts.extend(
+                event
+                    .string("delta")
+                    .map(|delta| Part::new(PartKind::Reasoning).with_text(delta)),
+            ),
             ("SUBAGENT", stage) => {
                 self.end_chunked(event, false, parts);
                 parts.push(sub_agent(stage, event)?);
             }
             ("MESSAGES", "SNAPSHOT") => self.snapshot(event, parts)?,
             ("CUSTOM", "") => {
-                self.langgraph_question =
-                    self.langgraph_question.take().or_else(|| langgraph::question(event));
+                self.langgraph_question = self
+                    .langgraph_question
+                    .take()
+                    .or_else(|| langgraph::question(event));
                 let data = data_part(&event.required::<String>("name")?, &event.json("value"));
                 let extra = event.without(&["type", "name", "value", "subagentRunId"]);
-                parts.push(AG_UI.with_extra(data.with_some("parent", event.string("subagentRunId")), extra));
+                parts.push(AG_UI.with_extra(
+                    data.with_some("parent", event.string("subagentRunId")),
+                    extra,
+                ));
             }
             ("REASONING", "START") => {
                 self.before_message(parts);

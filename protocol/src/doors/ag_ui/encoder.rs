@@ -23,22 +23,35 @@ use crate::tasks::record::{Ending, TaskStatus};
 #[must_use]
 pub fn is_up_to_date(run: &Run, task: TaskId, parts: &[Part]) -> bool {
     let open = open_questions(parts);
-    let since_wait =
-        parts.iter().skip_while(|part| open.first().is_none_or(|first| !asked_in(part).contains(first)));
-    let has_more = since_wait.into_iter().any(|part| !matches!(part.kind, PartKind::Wait | PartKind::Step));
+    let since_wait = parts.iter().skip_while(|part| {
+        open.first()
+            .is_none_or(|first| !asked_in(part).contains(first))
+    });
+    let has_more = since_wait
+        .into_iter()
+        .any(|part| !matches!(part.kind, PartKind::Wait | PartKind::Step));
     let mut messages = Messages::default();
     let mut writer = Writer::new(&task.to_string(), run.earlier_calls().collect());
     messages.apply_all(&writer.all(parts));
     let list = messages.list();
-    let last = list.iter().rfind(|message| message.text("role") == "assistant");
-    let has_last =
-        last.is_none_or(|last| run.answer_messages().any(|message| message.get("id") == last.get("id")));
+    let last = list
+        .iter()
+        .rfind(|message| message.text("role") == "assistant");
+    let has_last = last.is_none_or(|last| {
+        run.answer_messages()
+            .any(|message| message.get("id") == last.get("id"))
+    });
     // CopilotKit adds a person's decision as the result of the call that it is about, which would hide the tool's.
-    let approved =
-        open.iter().filter(|question| question.kind == QuestionKind::Approval).filter_map(own_call);
-    let approved: HashSet<String> =
-        approved.map(|call| writer.open_call_id(call).unwrap_or_else(|| call.to_owned())).collect();
-    let has_decision = run.tool_results().any(|result| approved.contains(&*result.text("toolCallId")));
+    let approved = open
+        .iter()
+        .filter(|question| question.kind == QuestionKind::Approval)
+        .filter_map(own_call);
+    let approved: HashSet<String> = approved
+        .map(|call| writer.open_call_id(call).unwrap_or_else(|| call.to_owned()))
+        .collect();
+    let has_decision = run
+        .tool_results()
+        .any(|result| approved.contains(&*result.text("toolCallId")));
     has_last && !has_more && !has_decision
 }
 
@@ -94,7 +107,10 @@ impl RunEncoder {
             earlier_state: Vec::new(),
             given: ids_of("tool").collect(),
             reasoning: ids_of("reasoning").collect(),
-            known: run.answer_messages().filter_map(|message| message.string("id")).collect(),
+            known: run
+                .answer_messages()
+                .filter_map(|message| message.string("id"))
+                .collect(),
             replays: false,
             retraction: None,
             writer: Writer::new(&task.to_string(), run.earlier_calls().collect()),
@@ -106,10 +122,16 @@ impl RunEncoder {
     fn take_over(&mut self, parts: &[Part]) -> (Vec<Object>, Vec<Object>) {
         self.writer = Writer::new(&self.task, std::mem::take(&mut self.writer.earlier_calls));
         let mut spans = Spans::default();
-        let past: Vec<Object> =
-            self.writer.all(parts).into_iter().filter_map(|event| spans.admit(event)).collect();
+        let past: Vec<Object> = self
+            .writer
+            .all(parts)
+            .into_iter()
+            .filter_map(|event| spans.admit(event))
+            .collect();
         let arguments = past.iter().filter(|event| event.kind() == "TOOL_CALL_ARGS");
-        let arguments: HashMap<_, _> = arguments.map(|event| (event.string("toolCallId"), event)).collect();
+        let arguments: HashMap<_, _> = arguments
+            .map(|event| (event.string("toolCallId"), event))
+            .collect();
         let mut starts = Vec::new();
         for start in spans.into_starts() {
             // The first arguments after a start replace those that the client has.
@@ -120,7 +142,12 @@ impl RunEncoder {
     }
 
     /// Returns the messages that the client then has.
-    fn snapshot(&mut self, parts: &[Part], occasion: Occasion, events: &mut Vec<Object>) -> Messages {
+    fn snapshot(
+        &mut self,
+        parts: &[Part],
+        occasion: Occasion,
+        events: &mut Vec<Object>,
+    ) -> Messages {
         let (past, mut starts) = self.take_over(parts);
         // The history is read again for the next snapshot, so an open stream need not hold it.
         let mut messages = Messages::of(&std::mem::take(&mut self.history));
@@ -134,30 +161,50 @@ impl RunEncoder {
                 starts = replay_newest(&mut list, starts, &self.known, true)
             }
             // Nothing follows these starts, and assistant-ui would empty the message of one.
-            Occasion::JoinsEndedTask if self.replays => (starts, self.spans) = (Vec::new(), Spans::default()),
+            Occasion::JoinsEndedTask if self.replays => {
+                (starts, self.spans) = (Vec::new(), Spans::default())
+            }
             _ => {}
         }
         // A snapshot without any reasoning leaves the client's in place.
-        if list.iter().all(|message| message.text("role") != "reasoning") {
+        if list
+            .iter()
+            .all(|message| message.text("role") != "reasoning")
+        {
             list.extend(
-                self.reasoning.iter().map(|id| object! { "id": id, "role": "reasoning", "content": "" }),
+                self.reasoning
+                    .iter()
+                    .map(|id| object! { "id": id, "role": "reasoning", "content": "" }),
             );
         }
         let drops_activity = occasion == Occasion::TakesBack { has_activity: true };
-        let owns_activity =
-            object! { "@ag-ui/client": Object::default().with_nullable("authoritativeActivityTypes", None) };
+        let owns_activity = object! { "@ag-ui/client": Object::default().with_nullable("authoritativeActivityTypes", None) };
         events.push(object! { "type": "MESSAGES_SNAPSHOT", "messages": list, "metadata": drops_activity.then_some(owns_activity) });
         let mut changes = std::mem::take(&mut self.earlier_state);
         changes.extend(state::events(self.options.take().as_ref(), parts));
-        events.extend(state::from_last_snapshot(changes).into_iter().chain(messages.patches()).chain(starts));
+        events.extend(
+            state::from_last_snapshot(changes)
+                .into_iter()
+                .chain(messages.patches())
+                .chain(starts),
+        );
         self.given.clear();
         messages
     }
 
     /// `is_lost`: the discarded parts were the newest, so a client may take them for the message that is being written.
-    fn take_back(&mut self, kept: &[Part], discarded: &[Part], is_lost: bool, events: &mut Vec<Object>) {
-        let reasoning = discarded.iter().filter(|part| part.kind == PartKind::Reasoning);
-        self.reasoning.extend(reasoning.map(|part| self.writer.message_id(part)));
+    fn take_back(
+        &mut self,
+        kept: &[Part],
+        discarded: &[Part],
+        is_lost: bool,
+        events: &mut Vec<Object>,
+    ) {
+        let reasoning = discarded
+            .iter()
+            .filter(|part| part.kind == PartKind::Reasoning);
+        self.reasoning
+            .extend(reasoning.map(|part| self.writer.message_id(part)));
         let has_activity = discarded
             .iter()
             .filter_map(|part| AG_UI.event(part))
@@ -165,16 +212,28 @@ impl RunEncoder {
         events.extend(self.spans.close_for_restart());
         let messages = self.snapshot(kept, Occasion::TakesBack { has_activity }, events);
 
-        let mut ids = self.retraction.take().map(|earlier| earlier.discarded).unwrap_or_default();
+        let mut ids = self
+            .retraction
+            .take()
+            .map(|earlier| earlier.discarded)
+            .unwrap_or_default();
         let lost = discarded
             .iter()
             .filter(|part| is_lost && matches!(part.kind, PartKind::Text | PartKind::ToolCall));
         ids.extend(lost.map(|part| {
-            AG_UI.extra(part).string("parentMessageId").unwrap_or_else(|| self.writer.message_id(part))
+            AG_UI
+                .extra(part)
+                .string("parentMessageId")
+                .unwrap_or_else(|| self.writer.message_id(part))
         }));
         let unused_id = format!("{}-{}-lost", self.task, discarded.last().map_or(0, seq_of));
-        self.retraction =
-            (!ids.is_empty()).then(|| Box::new(Retraction { messages, discarded: ids, unused_id }));
+        self.retraction = (!ids.is_empty()).then(|| {
+            Box::new(Retraction {
+                messages,
+                discarded: ids,
+                unused_id,
+            })
+        });
     }
 
     fn close_all(&mut self, is_suspended: bool, events: &mut Vec<Object>) {
@@ -192,14 +251,22 @@ impl RunEncoder {
             "responseSchema": question.schema.as_ref().filter(|schema| schema.as_bytes().starts_with(b"{")),
             "expiresAt": expires_at,
         };
-        AG_UI.fields_in(question.extra.as_ref()).without(&[]).or(interrupt).with("id", &question.id)
+        AG_UI
+            .fields_in(question.extra.as_ref())
+            .without(&[])
+            .or(interrupt)
+            .with("id", &question.id)
     }
 
     /// `RUN_FINISHED`, with the fields that a relayed server has put into its own, such as `usage`.
     fn finished(&self, parts: &[Part]) -> Object {
-        let of_run = parts.iter().rev().take_while(|part| part.kind != PartKind::Answer);
-        let relayed =
-            of_run.filter_map(|part| AG_UI.event(part)).find(|event| event.kind() == "RUN_FINISHED");
+        let of_run = parts
+            .iter()
+            .rev()
+            .take_while(|part| part.kind != PartKind::Answer);
+        let relayed = of_run
+            .filter_map(|part| AG_UI.event(part))
+            .find(|event| event.kind() == "RUN_FINISHED");
         self.ids
             .clone()
             .with("type", "RUN_FINISHED")
@@ -212,10 +279,16 @@ impl RunEncoder {
 fn shows_result(parts: &[Part], result: &Json) -> bool {
     let has_result = |event: Object| event.kind() == "RUN_FINISHED" && event.has("result");
     // Without streamed text, the fold has added a result that is a string as the text.
-    let text: String = parts.iter().filter(|part| part.is_answer_text()).map(Part::text).collect();
+    let text: String = parts
+        .iter()
+        .filter(|part| part.is_answer_text())
+        .map(Part::text)
+        .collect();
     text.is_empty()
         || result.parse::<String>().is_ok_and(|result| result == text)
-        || parts.iter().any(|part| AG_UI.event(part).is_some_and(has_result))
+        || parts
+            .iter()
+            .any(|part| AG_UI.event(part).is_some_and(has_result))
 }
 
 /// A run on a thread without turns.
@@ -231,9 +304,16 @@ impl Encoder for RunEncoder {
     fn set_history(&mut self, earlier: Vec<Turn>, own: Turn) {
         self.earlier_state = state::events_of(earlier.iter());
         self.options.clone_from(&own.options);
-        self.history = earlier.into_iter().chain([own]).flat_map(Turn::into_messages).collect();
-        self.writer.earlier_calls =
-            self.history.iter().flat_map(|message| call_ids(&message.parts)).collect();
+        self.history = earlier
+            .into_iter()
+            .chain([own])
+            .flat_map(Turn::into_messages)
+            .collect();
+        self.writer.earlier_calls = self
+            .history
+            .iter()
+            .flat_map(|message| call_ids(&message.parts))
+            .collect();
     }
 
     fn begin(&mut self, parts: &[Part], is_all: bool, events: &mut Vec<Object>) {
@@ -255,9 +335,14 @@ impl Encoder for RunEncoder {
         if part.kind == PartKind::Answer {
             written.retain(|event| !self.given.contains(&*event.text("messageId")));
             // A `tool` message may have an `error`, but the event of a result may not.
-            written.iter_mut().for_each(|event| *event = event.without(&["error"]));
+            written
+                .iter_mut()
+                .for_each(|event| *event = event.without(&["error"]));
         }
-        for event in written.into_iter().filter_map(|event| self.spans.admit(event)) {
+        for event in written
+            .into_iter()
+            .filter_map(|event| self.spans.admit(event))
+        {
             let Some(retraction) = &mut self.retraction else {
                 events.push(event);
                 continue;
@@ -279,12 +364,17 @@ impl Encoder for RunEncoder {
 
     fn wait(&mut self, parts: &[Part], open: &[Question], events: &mut Vec<Object>) -> Flow {
         let expiries = parts.iter().flat_map(|part| {
-            asked_in(part).into_iter().map(|question| (question.id, part.get("expires_at")))
+            asked_in(part)
+                .into_iter()
+                .map(|question| (question.id, part.get("expires_at")))
         });
         let expiries: HashMap<_, _> = expiries.collect();
         let mut interrupts = Vec::new();
         let mut pending = Vec::new();
-        for question in open.iter().filter(|question| question.admits(self.respondent)) {
+        for question in open
+            .iter()
+            .filter(|question| question.admits(self.respondent))
+        {
             if let Some(event) = langgraph::event(question) {
                 // A snapshot has no custom events.
                 events.extend(self.joins.then_some(event));
@@ -295,12 +385,14 @@ impl Encoder for RunEncoder {
                 .and_then(|call| self.writer.open_call_id(call))
             {
                 Some(call) => pending.push(call),
-                None => {
-                    interrupts.push(self.interrupt(question, expiries.get(&question.id).copied().flatten()))
-                }
+                None => interrupts
+                    .push(self.interrupt(question, expiries.get(&question.id).copied().flatten())),
             }
         }
-        if open.iter().any(|question| !question.admits(self.respondent)) {
+        if open
+            .iter()
+            .any(|question| !question.admits(self.respondent))
+        {
             events.push(object! { "type": "CUSTOM", "name": "waiting", "value": object! { "for": "owner" } });
         }
         let outcome = match interrupts.is_empty() {
@@ -315,10 +407,13 @@ impl Encoder for RunEncoder {
     fn end(&mut self, parts: &[Part], ending: &Ending, events: &mut Vec<Object>) {
         self.close_all(false, events);
         events.push(match ending.status {
-            TaskStatus::Completed => self
+            TaskStatus::Completed => self.finished(parts).with(
+                "result",
+                &shows_result(parts, &ending.document).then_some(&ending.document),
+            ),
+            TaskStatus::Cancelled => self
                 .finished(parts)
-                .with("result", &shows_result(parts, &ending.document).then_some(&ending.document)),
-            TaskStatus::Cancelled => self.finished(parts).with("outcome", &object! { "type": "cancelled" }),
+                .with("outcome", &object! { "type": "cancelled" }),
             _ => {
                 let (code, message) = failure(ending);
                 object! { "type": "RUN_ERROR", "message": message, "code": code }

@@ -24,7 +24,11 @@ pub(super) fn event(question: &Question) -> Option<Object> {
 }
 
 pub(super) fn answer_in(options: &Object) -> Option<Json> {
-    options.object("forwardedProps").object("command").get("resume").cloned()
+    options
+        .object("forwardedProps")
+        .object("command")
+        .get("resume")
+        .cloned()
 }
 
 /// Adds a turn's newest answer to the options, which lack an answer that came through another door.
@@ -36,7 +40,11 @@ pub(super) fn with_answer(options: Object, parts: &[Part]) -> Object {
             .flat_map(asked_in)
             .any(|question| id.as_ref() == Some(&question.id) && event(&question).is_some())
     };
-    let Some(answer) = parts.last().filter(|part| part.kind == PartKind::Answer).filter(is_meant) else {
+    let Some(answer) = parts
+        .last()
+        .filter(|part| part.kind == PartKind::Answer)
+        .filter(is_meant)
+    else {
         return options;
     };
     let forwarded = options.object("forwardedProps");

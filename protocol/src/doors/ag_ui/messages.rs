@@ -42,7 +42,9 @@ impl Messages {
                 role => {
                     let said = match message.is_system() {
                         true => object! { "role": role, "content": content::text(&message.parts) },
-                        false => object! { "role": "user", "content": content::write(&message.parts) },
+                        false => {
+                            object! { "role": "user", "content": content::write(&message.parts) }
+                        }
                     };
                     // Some models number their calls anew in each answer.
                     messages.calls.clear();
@@ -57,7 +59,11 @@ impl Messages {
         let mut writer = Writer::new(answer.id(), std::mem::take(earlier_calls));
         let events = match &answer.parts[..] {
             // An end user's context keeps only a message's text, so the text gets the message's id back.
-            [only] if answer.task.is_none() && only.kind == PartKind::Text && only.get("extra").is_none() => {
+            [only]
+                if answer.task.is_none()
+                    && only.kind == PartKind::Text
+                    && only.get("extra").is_none() =>
+            {
                 writer.all(&[AG_UI.with_extra(only.clone(), object! { "messageId": answer.id })])
             }
             parts => writer.all(parts),
@@ -69,7 +75,9 @@ impl Messages {
 
     pub fn apply_all(&mut self, events: &[Object]) {
         // Each snapshot has the whole history, so only the last one counts.
-        let last_snapshot = events.iter().rposition(|event| event.kind() == "MESSAGES_SNAPSHOT");
+        let last_snapshot = events
+            .iter()
+            .rposition(|event| event.kind() == "MESSAGES_SNAPSHOT");
         for (place, event) in events.iter().enumerate() {
             if Some(place) == last_snapshot {
                 self.replace(event.objects("messages"));
@@ -85,7 +93,11 @@ impl Messages {
         match self.call(&event.text("toolCallId")) {
             Some(call) if kind == "TOOL_CALL_START" || kind == "TOOL_CALL_ARGS" => {
                 let function = call.object("function");
-                let earlier = if kind == "TOOL_CALL_ARGS" { function.text("arguments") } else { "".into() };
+                let earlier = if kind == "TOOL_CALL_ARGS" {
+                    function.text("arguments")
+                } else {
+                    "".into()
+                };
                 let arguments = format!("{earlier}{}", event.text("delta"));
                 call.set("function", &function.with("arguments", &arguments));
             }
@@ -100,10 +112,22 @@ impl Messages {
     fn push(&mut self, message: Object) -> usize {
         let place = self.entries.len();
         let calls = message.objects("toolCalls");
-        self.calls.extend(calls.iter().enumerate().map(|(own, call)| (call.text("id").into(), (place, own))));
+        self.calls.extend(
+            calls
+                .iter()
+                .enumerate()
+                .map(|(own, call)| (call.text("id").into(), (place, own))),
+        );
         self.places.insert(message.text("id").into(), place);
         let (text, results, patches) = Default::default();
-        self.entries.push(Entry { message, calls, text, results, patches, is_result: false });
+        self.entries.push(Entry {
+            message,
+            calls,
+            text,
+            results,
+            patches,
+            is_result: false,
+        });
         place
     }
 
@@ -121,7 +145,10 @@ impl Messages {
         let id = event.text("messageId");
         let is_new = !self.places.contains_key(&*id);
         let message = |fields: &[&str]| {
-            event.only(fields).or(event.only(&["subagentRunId", "metadata"])).with("id", &id)
+            event
+                .only(fields)
+                .or(event.only(&["subagentRunId", "metadata"]))
+                .with("id", &id)
         };
         match &*event.kind() {
             "TEXT_MESSAGE_START" | "REASONING_MESSAGE_START" if is_new => {
@@ -130,12 +157,21 @@ impl Messages {
             "TEXT_MESSAGE_CONTENT" | "REASONING_MESSAGE_CONTENT" => {
                 self.message(&id)?.text.push_str(&event.text("delta"))
             }
-            "TOOL_CALL_START" if self.call(&event.text("toolCallId")).is_none() => self.add_call(event),
+            "TOOL_CALL_START" if self.call(&event.text("toolCallId")).is_none() => {
+                self.add_call(event)
+            }
             "TOOL_CALL_ARGS" => {
                 let call = self.call(&event.text("toolCallId"))?;
-                call.set("function", &call.object("function").with("arguments", &event.get("delta")));
+                call.set(
+                    "function",
+                    &call
+                        .object("function")
+                        .with("arguments", &event.get("delta")),
+                );
             }
-            "TOOL_CALL_RESULT" => self.add_result(message(&["role", "toolCallId", "content", "error"])),
+            "TOOL_CALL_RESULT" => {
+                self.add_result(message(&["role", "toolCallId", "content", "error"]))
+            }
             "REASONING_ENCRYPTED_VALUE" => {
                 let id = event.text("entityId");
                 let entity = if event.text("subtype") == "tool-call" {
@@ -149,7 +185,9 @@ impl Messages {
                 _ = self.push(message(&["activityType", "content"]).with("role", "activity"))
             }
             "ACTIVITY_SNAPSHOT" if event.is("replace") || !event.has("replace") => {
-                let entry = self.message(&id).filter(|entry| entry.message.text("role") == "activity")?;
+                let entry = self
+                    .message(&id)
+                    .filter(|entry| entry.message.text("role") == "activity")?;
                 entry.message.update(message(&["activityType", "content"]));
                 entry.patches.clear();
             }
@@ -161,19 +199,28 @@ impl Messages {
 
     fn add_call(&mut self, start: &Object) {
         let id = start.text("toolCallId");
-        let parent = start.string("parentMessageId").filter(|parent| !parent.is_empty());
-        let place = match parent.as_ref().and_then(|parent| self.places.get(parent)).copied() {
+        let parent = start
+            .string("parentMessageId")
+            .filter(|parent| !parent.is_empty());
+        let place = match parent
+            .as_ref()
+            .and_then(|parent| self.places.get(parent))
+            .copied()
+        {
             Some(place) if self.entries[place].message.text("role") == "assistant" => place,
             taken => {
                 let id = parent.as_deref().filter(|_| taken.is_none()).unwrap_or(&id);
-                self.push(object! { "id": id, "role": "assistant" }.or(start.only(&["subagentRunId"])))
+                self.push(
+                    object! { "id": id, "role": "assistant" }.or(start.only(&["subagentRunId"])),
+                )
             }
         };
         let function = object! { "name": start.get("toolCallName"), "arguments": "" };
         let calls = &mut self.entries[place].calls;
         self.calls.insert(id.to_string(), (place, calls.len()));
         calls.push(
-            object! { "id": id, "type": "function", "function": function }.or(start.only(&["metadata"])),
+            object! { "id": id, "type": "function", "function": function }
+                .or(start.only(&["metadata"])),
         );
     }
 
@@ -186,7 +233,10 @@ impl Messages {
             earlier.message = result;
             return;
         }
-        let caller = self.calls.get(&*result.text("toolCallId")).map(|(message, _)| *message);
+        let caller = self
+            .calls
+            .get(&*result.text("toolCallId"))
+            .map(|(message, _)| *message);
         let place = self.push(result);
         if let Some(caller) = caller {
             self.entries[place].is_result = true;
@@ -197,10 +247,15 @@ impl Messages {
     /// A server's snapshot replaces all messages. Reasoning, activity and instructions stay if the snapshot has none of that role.
     fn replace(&mut self, snapshot: Vec<Object>) {
         let lacks = |role: &&str| snapshot.iter().all(|message| message.text("role") != *role);
-        let preserved: Vec<&str> =
-            ["reasoning", "activity"].into_iter().chain(INSTRUCTIONS).filter(lacks).collect();
-        let mut by_id: HashMap<String, &Object> =
-            snapshot.iter().map(|message| (message.text("id").into(), message)).collect();
+        let preserved: Vec<&str> = ["reasoning", "activity"]
+            .into_iter()
+            .chain(INSTRUCTIONS)
+            .filter(lacks)
+            .collect();
+        let mut by_id: HashMap<String, &Object> = snapshot
+            .iter()
+            .map(|message| (message.text("id").into(), message))
+            .collect();
         let earlier = std::mem::take(self);
         for message in earlier.list() {
             match by_id.remove(&*message.text("id")) {
@@ -209,7 +264,10 @@ impl Messages {
                 None => {}
             }
         }
-        for message in snapshot.iter().filter(|message| by_id.contains_key(&*message.text("id"))) {
+        for message in snapshot
+            .iter()
+            .filter(|message| by_id.contains_key(&*message.text("id")))
+        {
             self.push(message.clone());
         }
         earlier
@@ -220,7 +278,11 @@ impl Messages {
 
     pub fn list(&self) -> Vec<Object> {
         let results = |entry: &Entry| {
-            entry.results.iter().map(|place| self.entries[*place].whole()).collect::<Vec<_>>()
+            entry
+                .results
+                .iter()
+                .map(|place| self.entries[*place].whole())
+                .collect::<Vec<_>>()
         };
         self.entries
             .iter()
@@ -230,17 +292,20 @@ impl Messages {
     }
 
     pub fn patches(&self) -> impl Iterator<Item = Object> {
-        self.entries.iter().flat_map(|entry| &entry.patches).cloned()
+        self.entries
+            .iter()
+            .flat_map(|entry| &entry.patches)
+            .cloned()
     }
 }
 
 impl Entry {
     fn whole(&self) -> Object {
-        let content =
-            (!self.text.is_empty()).then(|| format!("{}{}", self.message.text("content"), self.text));
-        self.message
-            .clone()
-            .with("content", &content)
-            .with("toolCalls", &Some(&self.calls).filter(|calls| !calls.is_empty()))
+        let content = (!self.text.is_empty())
+            .then(|| format!("{}{}", self.message.text("content"), self.text));
+        self.message.clone().with("content", &content).with(
+            "toolCalls",
+            &Some(&self.calls).filter(|calls| !calls.is_empty()),
+        )
     }
 }

@@ -16,11 +16,21 @@ pub(super) fn replay_newest(
     with_calls: bool,
 ) -> Vec<Object> {
     let is_reasoning = |message: &Object| message.text("role") == "reasoning";
-    let newest = list.iter().rposition(|message| ["user", "assistant"].contains(&&*message.text("role")));
+    let newest = list
+        .iter()
+        .rposition(|message| ["user", "assistant"].contains(&&*message.text("role")));
     let Some(newest) = newest else { return starts };
-    let is_wanted = |message: &Object| !message.has("subagentRunId") && !known.contains(&*message.text("id"));
+    let is_wanted =
+        |message: &Object| !message.has("subagentRunId") && !known.contains(&*message.text("id"));
     let from = match list[newest].text("role") == "assistant" && is_wanted(&list[newest]) {
-        true => newest - list[..newest].iter().rev().take_while(|message| is_reasoning(message)).count(),
+        true => {
+            newest
+                - list[..newest]
+                    .iter()
+                    .rev()
+                    .take_while(|message| is_reasoning(message))
+                    .count()
+        }
         false => newest + 1,
     };
     let mut events = Vec::new();
@@ -30,7 +40,11 @@ pub(super) fn replay_newest(
             "reasoning" => move_text("REASONING", message, &mut starts, &mut events),
             "assistant" => {
                 move_text("TEXT", message, &mut starts, &mut events);
-                for call in message.objects("toolCalls").into_iter().filter(|_| with_calls) {
+                for call in message
+                    .objects("toolCalls")
+                    .into_iter()
+                    .filter(|_| with_calls)
+                {
                     copy_call(&call, message, &mut starts, &mut events);
                     calls.extend(call.string("id"));
                 }
@@ -54,8 +68,11 @@ fn take_start(starts: &mut Vec<Object>, sort: &str, field: &str, id: &str) -> bo
 
 fn move_text(sort: &str, message: &mut Object, starts: &mut Vec<Object>, events: &mut Vec<Object>) {
     let id = message.string("id").unwrap_or_default();
-    let Some(text) = message.string("content").filter(|text| !text.is_empty()) else { return };
-    let event = |stage: &str| object! { "type": format!("{sort}_MESSAGE_{stage}"), "messageId": id };
+    let Some(text) = message.string("content").filter(|text| !text.is_empty()) else {
+        return;
+    };
+    let event =
+        |stage: &str| object! { "type": format!("{sort}_MESSAGE_{stage}"), "messageId": id };
     let is_open = take_start(starts, &format!("{sort}_MESSAGE_"), "messageId", &id);
     events.push(event("START").or(message.only(&["role", "name"])));
     events.push(event("CONTENT").with("delta", &text));
@@ -69,9 +86,12 @@ fn copy_call(call: &Object, message: &Object, starts: &mut Vec<Object>, events: 
     let function = call.object("function");
     let event = |stage: &str| object! { "type": format!("TOOL_CALL_{stage}"), "toolCallId": id };
     let is_open = take_start(starts, "TOOL_CALL_", "toolCallId", &id);
-    let names = object! { "toolCallName": function.get("name"), "parentMessageId": message.get("id") };
+    let names =
+        object! { "toolCallName": function.get("name"), "parentMessageId": message.get("id") };
     events.push(event("START").or(names));
-    let arguments = function.string("arguments").filter(|arguments| !arguments.is_empty());
+    let arguments = function
+        .string("arguments")
+        .filter(|arguments| !arguments.is_empty());
     events.extend(arguments.map(|arguments| event("ARGS").with("delta", &arguments)));
     events.extend((!is_open).then(|| event("END")));
 }

@@ -20,7 +20,8 @@ pub struct Run {
 
 /// Whether an entry of `resume` approves.
 pub(super) fn approves(entry: &Object) -> bool {
-    entry.text("status") == "resolved" && (entry.is("payload") || entry.object("payload").is("approved"))
+    entry.text("status") == "resolved"
+        && (entry.is("payload") || entry.object("payload").is("approved"))
 }
 
 impl Run {
@@ -33,7 +34,9 @@ impl Run {
             resume: body.list("resume")?,
         };
         for (place, message) in run.messages.iter().enumerate() {
-            message.required::<String>("role").map_err(|refusal| in_message(refusal, place))?;
+            message
+                .required::<String>("role")
+                .map_err(|refusal| in_message(refusal, place))?;
         }
         for (place, entry) in run.resume.iter().enumerate() {
             for field in ["interruptId", "status"] {
@@ -47,30 +50,47 @@ impl Run {
 
     /// What the client has of the last answer.
     pub(super) fn answer_messages(&self) -> impl Iterator<Item = &Object> {
-        self.messages.iter().rev().take_while(|message| !is_of_user(message))
+        self.messages
+            .iter()
+            .rev()
+            .take_while(|message| !is_of_user(message))
     }
 
     /// The ids of the calls that the client has from earlier turns.
     pub(super) fn earlier_calls(&self) -> impl Iterator<Item = String> {
-        let earlier = self.messages.iter().rev().skip_while(|message| !is_of_user(message));
-        earlier.flat_map(|message| message.objects("toolCalls")).filter_map(|call| call.string("id"))
+        let earlier = self
+            .messages
+            .iter()
+            .rev()
+            .skip_while(|message| !is_of_user(message));
+        earlier
+            .flat_map(|message| message.objects("toolCalls"))
+            .filter_map(|call| call.string("id"))
     }
 
     /// The messages of the last answer, newest first, even if a new message follows them.
     fn last_answer(&self) -> impl Iterator<Item = &Object> {
-        let before_new = self.messages.iter().rev().skip_while(|message| is_of_user(message));
+        let before_new = self
+            .messages
+            .iter()
+            .rev()
+            .skip_while(|message| is_of_user(message));
         before_new.take_while(|message| !is_of_user(message))
     }
 
     /// The `tool` messages among those.
     pub fn tool_results(&self) -> impl Iterator<Item = &Object> {
-        self.last_answer().filter(|message| message.text("role") == "tool")
+        self.last_answer()
+            .filter(|message| message.text("role") == "tool")
     }
 
     /// Whether the run has anything that could answer a question.
     #[must_use]
     pub fn has_answers(&self) -> bool {
-        self.resumes() || self.answer_messages().any(|message| message.text("role") == "tool")
+        self.resumes()
+            || self
+                .answer_messages()
+                .any(|message| message.text("role") == "tool")
     }
 
     #[must_use]
@@ -82,30 +102,45 @@ impl Run {
     /// takes no new message while an interrupt is open.
     #[must_use]
     pub fn cancels_all(&self) -> bool {
-        self.resume.iter().all(|entry| entry.text("status") == "cancelled")
+        self.resume
+            .iter()
+            .all(|entry| entry.text("status") == "cancelled")
     }
 
     /// The turn that the run's last message names, if that message is the user's.
     #[must_use]
     pub fn last_turn(&self) -> Option<TurnName> {
-        self.messages.last().filter(|last| is_of_user(last)).and_then(turn_name)
+        self.messages
+            .last()
+            .filter(|last| is_of_user(last))
+            .and_then(turn_name)
     }
 
     pub fn new_message(&self) -> Result<Option<LastMessage>, Refusal> {
         if !self.messages.last().is_some_and(is_of_user) {
             return Ok(None);
         }
-        let mut new = LastMessage::of(self.messages.clone(), AG_UI.wrap(self.options.clone()), read_message)?;
+        let mut new = LastMessage::of(
+            self.messages.clone(),
+            AG_UI.wrap(self.options.clone()),
+            read_message,
+        )?;
         new.request.key = Some(self.id.clone());
         Ok(Some(new))
     }
 
     #[must_use]
     pub fn answer(&self, question: &Question) -> Option<Answer> {
-        if let Some(value) = langgraph::event(question).and_then(|_| langgraph::answer_in(&self.options)) {
+        if let Some(value) =
+            langgraph::event(question).and_then(|_| langgraph::answer_in(&self.options))
+        {
             return Some(answer(question, &value));
         }
-        let Some(entry) = self.resume.iter().find(|entry| entry.text("interruptId") == question.id) else {
+        let Some(entry) = self
+            .resume
+            .iter()
+            .find(|entry| entry.text("interruptId") == question.id)
+        else {
             return self.tool_answer(question);
         };
         let given = match question.kind {
@@ -116,29 +151,43 @@ impl Run {
             _ if entry.text("status") == "resolved" => answer(question, &entry.json("payload")),
             _ => error_answer(question, "cancelled"),
         };
-        Some(Answer { extra: AG_UI.wrap(entry.clone()), ..given })
+        Some(Answer {
+            extra: AG_UI.wrap(entry.clone()),
+            ..given
+        })
     }
 
     #[must_use]
     pub fn tool_answer(&self, question: &Question) -> Option<Answer> {
         let call = own_call(question).filter(|_| question.kind == QuestionKind::Tool)?;
         let prefix = format!("{call}{}", super::writer::REUSED);
-        let calls = self.last_answer().flat_map(|message| message.objects("toolCalls"));
-        let reused = calls.filter_map(|call| call.string("id")).find(|id| id.starts_with(&prefix));
+        let calls = self
+            .last_answer()
+            .flat_map(|message| message.objects("toolCalls"));
+        let reused = calls
+            .filter_map(|call| call.string("id"))
+            .find(|id| id.starts_with(&prefix));
         let call = reused.as_deref().unwrap_or(call);
-        let message = self.tool_results().find(|message| message.text("toolCallId") == call)?;
+        let message = self
+            .tool_results()
+            .find(|message| message.text("toolCallId") == call)?;
         let given = match message.string("error").filter(|error| !error.is_empty()) {
             Some(error) => error_answer(question, &error),
             None => answer(question, &message.json("content")),
         };
-        Some(Answer { extra: AG_UI.wrap(result_extra(message)), ..given })
+        Some(Answer {
+            extra: AG_UI.wrap(result_extra(message)),
+            ..given
+        })
     }
 }
 
 /// Whether a message begins a turn. A steering message has the user's role too, but is part of an answer.
 fn is_of_user(message: &Object) -> bool {
     let is_steering = |(_, rest): (TaskId, &str)| {
-        rest.strip_prefix('-').and_then(|seq| seq.parse::<u64>().ok()).is_some_and(|seq| seq > 0)
+        rest.strip_prefix('-')
+            .and_then(|seq| seq.parse::<u64>().ok())
+            .is_some_and(|seq| seq > 0)
     };
     message.text("role") == "user" && !task_in(&message.text("id")).is_some_and(is_steering)
 }
@@ -147,7 +196,8 @@ fn is_of_user(message: &Object) -> bool {
 pub(super) fn result_extra(message: &Object) -> Object {
     let is_lost = message.has("error") || message.string("content").is_none();
     let content = message.get("content").filter(|_| is_lost);
-    object! { "messageId": message.get("id"), "content": content }.or(message.only(&["error", "metadata"]))
+    object! { "messageId": message.get("id"), "content": content }
+        .or(message.only(&["error", "metadata"]))
 }
 
 pub(super) fn read_message(sent: &Object) -> Result<Message, Refusal> {
@@ -155,7 +205,10 @@ pub(super) fn read_message(sent: &Object) -> Result<Message, Refusal> {
     let id: Option<String> = sent.optional("id")?;
     let text = |kind| {
         let part = Part::new(kind).with_text(sent.get("content").map(as_text).unwrap_or_default());
-        AG_UI.with_extra(part.with("done", &true), sent.only(&["name", "metadata"]).with("messageId", &id))
+        AG_UI.with_extra(
+            part.with("done", &true),
+            sent.only(&["name", "metadata"]).with("messageId", &id),
+        )
     };
     let parts = match role.as_str() {
         "assistant" => {
@@ -163,26 +216,44 @@ pub(super) fn read_message(sent: &Object) -> Result<Message, Refusal> {
                 .list("toolCalls")?
                 .into_iter()
                 .map(|call| AG_UI.with_extra(call_part(&call), object! { "parentMessageId": id }));
-            sent.has("content").then(|| text(PartKind::Text)).into_iter().chain(calls).collect()
+            sent.has("content")
+                .then(|| text(PartKind::Text))
+                .into_iter()
+                .chain(calls)
+                .collect()
         }
         "reasoning" => {
             role = "assistant".into();
-            let signed =
-                object! { "type": "REASONING_ENCRYPTED_VALUE", "subtype": "message", "entityId": id };
-            let signature =
-                sent.get("encryptedValue").map(|value| AG_UI.raw(&signed.with("encryptedValue", value)));
-            [text(PartKind::Reasoning)].into_iter().chain(signature).collect()
+            let signed = object! { "type": "REASONING_ENCRYPTED_VALUE", "subtype": "message", "entityId": id };
+            let signature = sent
+                .get("encryptedValue")
+                .map(|value| AG_UI.raw(&signed.with("encryptedValue", value)));
+            [text(PartKind::Reasoning)]
+                .into_iter()
+                .chain(signature)
+                .collect()
         }
         "tool" => {
-            let result =
-                Part::new(PartKind::ToolResult).with("call", &sent.required::<String>("toolCallId")?);
-            vec![AG_UI.with_extra(result.with("output", &sent.json("content")), result_extra(sent))]
+            let result = Part::new(PartKind::ToolResult)
+                .with("call", &sent.required::<String>("toolCallId")?);
+            vec![AG_UI.with_extra(
+                result.with("output", &sent.json("content")),
+                result_extra(sent),
+            )]
         }
         "activity" => Vec::new(),
         _ => content::read(sent)?,
     };
-    let extra = AG_UI.wrap(sent.without(&["id", "role", "content"])).filter(|_| role != "assistant");
-    Ok(Message { id, role, parts, extra, task: None })
+    let extra = AG_UI
+        .wrap(sent.without(&["id", "role", "content"]))
+        .filter(|_| role != "assistant");
+    Ok(Message {
+        id,
+        role,
+        parts,
+        extra,
+        task: None,
+    })
 }
 
 #[cfg(test)]

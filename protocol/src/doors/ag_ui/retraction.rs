@@ -23,10 +23,13 @@ impl Retraction {
         let is_text = event.kind() == "TEXT_MESSAGE_START";
         let id = match &*event.kind() {
             "TEXT_MESSAGE_START" => event.string("messageId"),
-            "TOOL_CALL_START" => event.string("parentMessageId").or_else(|| Some(self.unused_id.clone())),
+            "TOOL_CALL_START" => event
+                .string("parentMessageId")
+                .or_else(|| Some(self.unused_id.clone())),
             _ => None,
         };
-        let Some(id) = id.filter(|id| !event.has("subagentRunId") && !self.messages.contains(id)) else {
+        let Some(id) = id.filter(|id| !event.has("subagentRunId") && !self.messages.contains(id))
+        else {
             self.messages.append(&event);
             events.push(event);
             return false;
@@ -41,7 +44,10 @@ impl Retraction {
             self.snapshot(None, events);
         } else {
             events.extend(empty_text(&id));
-            self.snapshot((id != self.unused_id).then(|| object! { "id": id, "role": "assistant" }), events);
+            self.snapshot(
+                (id != self.unused_id).then(|| object! { "id": id, "role": "assistant" }),
+                events,
+            );
             events.push(event);
         }
         true

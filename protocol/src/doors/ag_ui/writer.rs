@@ -12,8 +12,14 @@ use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::fingerprint;
 
 /// Prefixes of the event types that no `raw` part may have, since the client throws if such an event is out of place.
-const STRUCTURAL: &[&str] =
-    &["RUN_", "TEXT_MESSAGE_", "TOOL_CALL_", "REASONING_MESSAGE_", "SUBAGENT_", "THINKING_"];
+const STRUCTURAL: &[&str] = &[
+    "RUN_",
+    "TEXT_MESSAGE_",
+    "TOOL_CALL_",
+    "REASONING_MESSAGE_",
+    "SUBAGENT_",
+    "THINKING_",
+];
 
 /// Joins a call's id and a unique suffix if a model has used that id before. The client would otherwise overwrite the
 /// earlier call.
@@ -54,7 +60,11 @@ pub(super) struct Writer {
 
 impl Writer {
     pub fn new(prefix: &str, earlier_calls: HashSet<String>) -> Self {
-        Self { prefix: prefix.into(), earlier_calls, ..Self::default() }
+        Self {
+            prefix: prefix.into(),
+            earlier_calls,
+            ..Self::default()
+        }
     }
 
     pub fn all(&mut self, parts: &[Part]) -> Vec<Object> {
@@ -65,21 +75,37 @@ impl Writer {
 
     /// The id by which the client knows a call, if that call has no result yet.
     pub fn open_call_id(&self, id: &str) -> Option<String> {
-        self.calls.get(id).filter(|call| call.result_id.is_none())?.ids.string("toolCallId")
+        self.calls
+            .get(id)
+            .filter(|call| call.result_id.is_none())?
+            .ids
+            .string("toolCallId")
     }
 
     pub fn message_id(&self, part: &Part) -> String {
-        AG_UI.extra(part).string("messageId").unwrap_or_else(|| format!("{}-{}", self.prefix, seq_of(part)))
+        AG_UI
+            .extra(part)
+            .string("messageId")
+            .unwrap_or_else(|| format!("{}-{}", self.prefix, seq_of(part)))
     }
 
     pub fn part(&mut self, part: &Part, events: &mut Vec<Object>) {
-        let is_new = seq_of(part) > self.last_seq && !(part.kind == PartKind::Data && part.is("transient"));
+        let is_new =
+            seq_of(part) > self.last_seq && !(part.kind == PartKind::Data && part.is("transient"));
         if is_new {
             self.last_seq = seq_of(part);
-            events.extend(self.unnamed_text.take().and_then(|seq| Some(self.texts.remove(&seq)?.end)));
+            events.extend(
+                self.unnamed_text
+                    .take()
+                    .and_then(|seq| Some(self.texts.remove(&seq)?.end)),
+            );
         }
         if part.kind.ends_text() {
-            events.extend(std::mem::take(&mut self.texts).into_values().map(|open| open.end));
+            events.extend(
+                std::mem::take(&mut self.texts)
+                    .into_values()
+                    .map(|open| open.end),
+            );
             self.caller = None;
         }
         let custom = |name| {
@@ -92,8 +118,15 @@ impl Writer {
             PartKind::ToolCall => self.call(part, events),
             PartKind::ToolResult => self.result(part, events),
             PartKind::Wait | PartKind::Answer => {
-                events.extend(std::mem::take(&mut self.inputs).into_values().map(|open| open.end));
-                self.of_clients.result_in(part).into_iter().for_each(|result| self.result(&result, events));
+                events.extend(
+                    std::mem::take(&mut self.inputs)
+                        .into_values()
+                        .map(|open| open.end),
+                );
+                self.of_clients
+                    .result_in(part)
+                    .into_iter()
+                    .for_each(|result| self.result(&result, events));
             }
             PartKind::File => {
                 let file = object! { "url": part.get("url"), "media_type": part.get("media_type"), "name": part.get("name") };
@@ -104,7 +137,10 @@ impl Writer {
             }
             PartKind::Task => sub_agent(part, events),
             PartKind::Raw => events.extend(AG_UI.event(part).filter(|event| {
-                !event.kind().is_empty() && !STRUCTURAL.iter().any(|start| event.kind().starts_with(start))
+                !event.kind().is_empty()
+                    && !STRUCTURAL
+                        .iter()
+                        .any(|start| event.kind().starts_with(start))
             })),
             PartKind::Step | PartKind::Message => {}
         }
@@ -122,7 +158,14 @@ impl Writer {
             let id = self.message_id(part);
             let event = |stage| object! { "type": format!("{sort}_MESSAGE_{stage}"), "messageId": id, "subagentRunId": part.get("parent") };
             events.push(event("START").with("role", role).or(extra));
-            self.texts.insert(seq, Open { content: event("CONTENT"), end: event("END"), sent: 0 });
+            self.texts.insert(
+                seq,
+                Open {
+                    content: event("CONTENT"),
+                    end: event("END"),
+                    sent: 0,
+                },
+            );
             self.unnamed_text = part.get("id").is_none().then_some(seq);
             self.caller = (part.kind == PartKind::Text).then(|| (id, part.get("parent").cloned()));
         }
@@ -142,11 +185,22 @@ impl Writer {
             // A relayed AG-UI server needs its own ids back.
             if is_reused && AG_UI.extra(part).is_empty() {
                 self.calls.remove(&id);
-                shown_id = format!("{id}{REUSED}{:x}", fingerprint(&Json::of(&self.message_id(part))) as u32);
+                shown_id = format!(
+                    "{id}{REUSED}{:x}",
+                    fingerprint(&Json::of(&self.message_id(part))) as u32
+                );
             }
-            let parent_message = if self.calls.contains_key(&id) { None } else { self.parent_message(part) };
+            let parent_message = if self.calls.contains_key(&id) {
+                None
+            } else {
+                self.parent_message(part)
+            };
             let ids = object! { "toolCallId": shown_id, "subagentRunId": part.get("parent") };
-            let call = self.calls.entry(id).or_insert(Call { seq, ids, result_id: None });
+            let call = self.calls.entry(id).or_insert(Call {
+                seq,
+                ids,
+                result_id: None,
+            });
             call.seq = seq;
             let event = |stage| call.ids.clone().with("type", &format!("TOOL_CALL_{stage}"));
             let name = part.string("name").unwrap_or_else(|| "tool".into());
@@ -156,7 +210,14 @@ impl Writer {
                     .with("parentMessageId", &parent_message)
                     .or(AG_UI.extra(part)),
             );
-            self.inputs.insert(seq, Open { content: event("ARGS"), end: event("END"), sent: 0 });
+            self.inputs.insert(
+                seq,
+                Open {
+                    content: event("ARGS"),
+                    end: event("END"),
+                    sent: 0,
+                },
+            );
         }
         grow(&mut self.inputs, part, events);
     }
@@ -166,35 +227,52 @@ impl Writer {
         if !extra.is_empty() {
             return extra.string("parentMessageId");
         }
-        let caller = self.caller.take().filter(|(_, parent)| parent.as_ref() == call.get("parent"));
+        let caller = self
+            .caller
+            .take()
+            .filter(|(_, parent)| parent.as_ref() == call.get("parent"));
         let caller = caller.unwrap_or_else(|| (self.message_id(call), call.get("parent").cloned()));
         Some(self.caller.insert(caller).0.clone())
     }
 
     fn result(&mut self, result: &Part, events: &mut Vec<Object>) {
         let own_id = self.message_id(result);
-        let Some(call) = result.string("call").and_then(|id| self.calls.get_mut(&id)) else { return };
+        let Some(call) = result.string("call").and_then(|id| self.calls.get_mut(&id)) else {
+            return;
+        };
         self.caller = None;
         events.extend(self.inputs.remove(&call.seq).map(|open| open.end));
         let extra = AG_UI.extra(result).only(&["content", "error", "metadata"]);
         let event = object! { "type": "TOOL_CALL_RESULT", "role": "tool", "messageId": call.result_id.get_or_insert(own_id) };
-        events.push(event.or(call.ids.clone()).or(extra).or(object! { "content": result_text(result) }));
+        events.push(
+            event
+                .or(call.ids.clone())
+                .or(extra)
+                .or(object! { "content": result_text(result) }),
+        );
     }
 }
 
 pub(super) fn call_ids(parts: &[Part]) -> impl Iterator<Item = String> {
-    parts.iter().filter(|part| part.kind == PartKind::ToolCall).filter_map(|call| call.string("id"))
+    parts
+        .iter()
+        .filter(|part| part.kind == PartKind::ToolCall)
+        .filter_map(|call| call.string("id"))
 }
 
 fn grow(all: &mut BTreeMap<u64, Open>, part: &Part, events: &mut Vec<Object>) {
-    let Some(open) = all.get_mut(&seq_of(part)) else { return };
+    let Some(open) = all.get_mut(&seq_of(part)) else {
+        return;
+    };
     let delta = unsent(part.text(), &mut open.sent);
     if !delta.is_empty() {
         events.push(open.content.clone().with("delta", delta));
     }
     if part.is("done") {
-        events
-            .extend(all.remove(&seq_of(part)).map(|open| open.end.or(AG_UI.extra(part).only(&["metadata"]))));
+        events.extend(
+            all.remove(&seq_of(part))
+                .map(|open| open.end.or(AG_UI.extra(part).only(&["metadata"]))),
+        );
     }
 }
 
@@ -204,7 +282,11 @@ fn sub_agent(part: &Part, events: &mut Vec<Object>) {
     let event = |kind| object! { "type": kind, "subagentRunId": part.get("id") };
     let started = event("SUBAGENT_STARTED").with("name", &part.get("name").or(part.get("id")));
     let of_start = extra.without(&["result", "outcome", "message", "code"]);
-    events.push(started.with("parentSubagentRunId", &part.get("parent")).or(of_start));
+    events.push(
+        started
+            .with("parentSubagentRunId", &part.get("parent"))
+            .or(of_start),
+    );
     match part.string("status").unwrap_or_default().as_str() {
         status @ ("failed" | "cancelled") => {
             events.push(

@@ -17,9 +17,15 @@ pub(super) fn question_call_id(task: impl std::fmt::Display, question: &Question
 
 /// The call that stands for a question of the wait at `seq`.
 pub(super) fn question_call(task: &str, question: &Question, seq: u64) -> Part {
-    let name = if question.kind == QuestionKind::Approval { "approval" } else { "question" };
+    let name = if question.kind == QuestionKind::Approval {
+        "approval"
+    } else {
+        "question"
+    };
     let input = Json::of(&object! { "prompt": question.prompt, "schema": question.schema });
-    let call = Part::new(PartKind::ToolCall).with("id", &question_call_id(task, question)).with("name", name);
+    let call = Part::new(PartKind::ToolCall)
+        .with("id", &question_call_id(task, question))
+        .with("name", name);
     let mut call = call.with_text(input.as_str());
     call.seq = Some(seq);
     call
@@ -51,7 +57,11 @@ impl Call {
         };
         call.take_fields(part);
         // Early versions of the client take `providerMetadata` only with the whole input.
-        events.push(call.fields.without(&["providerMetadata"]).with("type", "tool-input-start"));
+        events.push(
+            call.fields
+                .without(&["providerMetadata"])
+                .with("type", "tool-input-start"),
+        );
         call
     }
 
@@ -59,8 +69,8 @@ impl Call {
         let extra = AI_SDK.extra(part);
         let name = part.string("name").unwrap_or_else(|| "tool".into());
         self.validated = extra.get("input").cloned();
-        self.fields =
-            object! { "toolCallId": part.get("id"), "toolName": name }.or(extra.without(&["input"]));
+        self.fields = object! { "toolCallId": part.get("id"), "toolName": name }
+            .or(extra.without(&["input"]));
     }
 
     pub fn grow(&mut self, part: &Part, events: &mut Vec<Object>) {
@@ -84,8 +94,14 @@ impl Call {
     }
 
     fn input(&self) -> Option<Json> {
-        let arguments = if self.arguments.trim().is_empty() { "{}" } else { &self.arguments };
-        self.validated.clone().or_else(|| serde_json::from_str(arguments).ok())
+        let arguments = if self.arguments.trim().is_empty() {
+            "{}"
+        } else {
+            &self.arguments
+        };
+        self.validated
+            .clone()
+            .or_else(|| serde_json::from_str(arguments).ok())
     }
 
     pub fn has_valid_input(&self) -> bool {
@@ -97,7 +113,10 @@ impl Call {
         if !std::mem::replace(&mut self.is_complete, true) {
             let input = self.input().unwrap_or_else(Json::empty_object);
             events.push(
-                self.fields.clone().with("type", "tool-input-available").with_nullable("input", Some(&input)),
+                self.fields
+                    .clone()
+                    .with("type", "tool-input-available")
+                    .with_nullable("input", Some(&input)),
             );
         }
     }
@@ -123,14 +142,19 @@ pub(super) fn result_event(result: &Part) -> Object {
     let event = object! { "toolCallId": result.get("call") }.or(AI_SDK.extra(result));
     match error_text(result) {
         _ if result.is("denied") => event.with("type", "tool-output-denied"),
-        Some(error) => event.with("type", "tool-output-error").with("errorText", &error),
-        None => event.with("type", "tool-output-available").with_nullable("output", result.get("output")),
+        Some(error) => event
+            .with("type", "tool-output-error")
+            .with("errorText", &error),
+        None => event
+            .with("type", "tool-output-available")
+            .with_nullable("output", result.get("output")),
     }
 }
 
 /// Has no `reason`, unless a relayed server has sent one: before 6.0.231 and 7.0.32, the client throws at that field.
 pub(super) fn approval_request(question: &Question, call: &str) -> Object {
-    let event = object! { "type": "tool-approval-request", "approvalId": question.id, "toolCallId": call };
+    let event =
+        object! { "type": "tool-approval-request", "approvalId": question.id, "toolCallId": call };
     event.or(AI_SDK.fields_in(question.extra.as_ref()))
 }
 

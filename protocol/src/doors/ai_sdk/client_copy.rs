@@ -41,28 +41,65 @@ fn key_of(part: &Object) -> String {
 
 impl ClientCopy {
     pub fn of(sent: &Continuation, parts: &[Part]) -> Self {
-        let is_answered =
-            |part: &&Part| asked_in(part).iter().any(|question| sent.answer(question).is_some());
-        let last_step =
-            sent.parts.iter().rposition(|part| part.kind() == "step-start").map_or(0, |place| place + 1);
-        let texts: Vec<&str> = parts.iter().filter(|part| part.is_answer_text()).map(Part::text).collect();
-        let last_text =
-            sent.parts[last_step..].iter().rfind(|part| part.kind() == "text").map(|part| part.text("text"));
+        let is_answered = |part: &&Part| {
+            asked_in(part)
+                .iter()
+                .any(|question| sent.answer(question).is_some())
+        };
+        let last_step = sent
+            .parts
+            .iter()
+            .rposition(|part| part.kind() == "step-start")
+            .map_or(0, |place| place + 1);
+        let texts: Vec<&str> = parts
+            .iter()
+            .filter(|part| part.is_answer_text())
+            .map(Part::text)
+            .collect();
+        let last_text = sent.parts[last_step..]
+            .iter()
+            .rfind(|part| part.kind() == "text")
+            .map(|part| part.text("text"));
         let is_stale = last_text.is_some_and(|text| !texts.concat().contains(&*text));
-        let wait_seq = parts.iter().rfind(is_answered).filter(|_| !is_stale).map_or(0, seq_of);
-        let waits = |part: &Object| matches!(&*part.text("state"), "approval-requested" | "input-available");
+        let wait_seq = parts
+            .iter()
+            .rfind(is_answered)
+            .filter(|_| !is_stale)
+            .map_or(0, seq_of);
+        let waits = |part: &Object| {
+            matches!(
+                &*part.text("state"),
+                "approval-requested" | "input-available"
+            )
+        };
         let mut copy = Self {
             wait_seq,
             is_stale,
             is_waiting: sent.parts[last_step..].iter().any(waits),
             ..Self::default()
         };
-        let streaming = sent.parts[last_step..].iter().filter(|part| part.text("state") == "input-streaming");
-        copy.streaming = streaming.filter_map(|part| part.string("toolCallId")).collect();
-        for part in &sent.parts[..if is_stale { last_step } else { sent.parts.len() }] {
-            let key = if is_tool(part) { call_key(&part.text("toolCallId")) } else { key_of(part) };
-            copy.lengths.entry(key).or_default().push_back(part.text("text").len());
-            copy.calls.extend(part.string("toolCallId").map(|id| (id, part.clone())));
+        let streaming = sent.parts[last_step..]
+            .iter()
+            .filter(|part| part.text("state") == "input-streaming");
+        copy.streaming = streaming
+            .filter_map(|part| part.string("toolCallId"))
+            .collect();
+        for part in &sent.parts[..if is_stale {
+            last_step
+        } else {
+            sent.parts.len()
+        }] {
+            let key = if is_tool(part) {
+                call_key(&part.text("toolCallId"))
+            } else {
+                key_of(part)
+            };
+            copy.lengths
+                .entry(key)
+                .or_default()
+                .push_back(part.text("text").len());
+            copy.calls
+                .extend(part.string("toolCallId").map(|id| (id, part.clone())));
         }
         copy
     }
@@ -77,7 +114,11 @@ impl ClientCopy {
         {
             *had.get_or_insert(0) += more;
         }
-        if seq <= self.wait_seq { Some(length) } else { had }
+        if seq <= self.wait_seq {
+            Some(length)
+        } else {
+            had
+        }
     }
 
     /// Matches the part that this event would add. Returns whether the client has that part.
@@ -103,10 +144,13 @@ impl ClientCopy {
     pub fn take_result(&mut self, event: &Object, seq: u64) -> bool {
         let outcome = |part: &Object| fingerprint(&Json::of(&part.only(&["output", "errorText"])));
         seq <= self.wait_seq
-            || self.calls.remove(&*event.text("toolCallId")).is_some_and(|call| {
-                event.kind().strip_prefix("tool-") == Some(&call.text("state"))
-                    && outcome(&call) == outcome(event)
-            })
+            || self
+                .calls
+                .remove(&*event.text("toolCallId"))
+                .is_some_and(|call| {
+                    event.kind().strip_prefix("tool-") == Some(&call.text("state"))
+                        && outcome(&call) == outcome(event)
+                })
     }
 }
 

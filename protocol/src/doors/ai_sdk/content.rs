@@ -40,11 +40,14 @@ pub(super) fn whole_part(part: &Part) -> Object {
         PartKind::File => {
             object! { "type": "file", "url": part.get("url"), "mediaType": part.get("media_type"), "filename": part.get("name") }
         }
-        PartKind::Task => data("task")
-            .with("data", &Object::of(Some(&Json::of(part))).only(&["id", "name", "status", "task_id"])),
-        PartKind::Message => {
-            data("steering").with("data", &object! { "id": part.get("id"), "text": part.text() })
-        }
+        PartKind::Task => data("task").with(
+            "data",
+            &Object::of(Some(&Json::of(part))).only(&["id", "name", "status", "task_id"]),
+        ),
+        PartKind::Message => data("steering").with(
+            "data",
+            &object! { "id": part.get("id"), "text": part.text() },
+        ),
         _ => data(&part.string("name").unwrap_or_default())
             .with_nullable("data", part.get("data"))
             .with("transient", &part.get("transient")),
@@ -59,9 +62,17 @@ pub(super) fn raw_events(part: &Part) -> Vec<Object> {
     }
     let source = |(place, citation): (usize, Object)| {
         let id = format!("source-{}-{place}", seq_of(part));
-        citation.only(&["url", "title"]).with("type", "source-url").with("sourceId", &id)
+        citation
+            .only(&["url", "title"])
+            .with("type", "source-url")
+            .with("sourceId", &id)
     };
-    citations_in(part).into_iter().filter(|citation| citation.has("url")).enumerate().map(source).collect()
+    citations_in(part)
+        .into_iter()
+        .filter(|citation| citation.has("url"))
+        .enumerate()
+        .map(source)
+        .collect()
 }
 
 pub(super) fn finish_reason(parts: &[Part]) -> &'static str {

@@ -23,9 +23,15 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
         .iter_mut()
         .filter(|message| message.role == "user")
         .for_each(|message| prepare(message, claimed.is_of_end_user));
-    let messages = for_model(ui_messages(&messages, Respondent::Owner, &[claimed.turn.id]));
-    let continued =
-        messages.last().filter(|last| last.text("role") == "assistant").and_then(|last| last.get("id"));
+    let messages = for_model(ui_messages(
+        &messages,
+        Respondent::Owner,
+        &[claimed.turn.id],
+    ));
+    let continued = messages
+        .last()
+        .filter(|last| last.text("role") == "assistant")
+        .and_then(|last| last.get("id"));
     let sent = AI_SDK.fields_in(claimed.turn.options.as_ref());
     let regenerates = continued.is_none() && sent.text("trigger") == REGENERATE;
     let body = object! {
@@ -35,25 +41,39 @@ pub fn exchange(claimed: &Claimed) -> Exchange {
         "message": messages.last(),
         "messageId": continued,
     };
-    let decoder = StreamDecoder { open_calls: open_calls(&claimed.turn.parts), ..StreamDecoder::default() };
-    (body.or(claimed.options(AI_SDK, REQUEST_FIELDS)), Box::new(decoder))
+    let decoder = StreamDecoder {
+        open_calls: open_calls(&claimed.turn.parts),
+        ..StreamDecoder::default()
+    };
+    (
+        body.or(claimed.options(AI_SDK, REQUEST_FIELDS)),
+        Box::new(decoder),
+    )
 }
 
 fn prepare(message: &mut Message, is_of_end_user: bool) {
     let has_text = message.parts.iter().any(Part::is_answer_text);
     for part in &mut message.parts {
         // Servers give a model no data parts, so data that is a caller's message at another door becomes text.
-        let is_said =
-            |name: String| name == "arguments" || !has_text && ["input", "data"].contains(&name.as_str());
+        let is_said = |name: String| {
+            name == "arguments" || !has_text && ["input", "data"].contains(&name.as_str())
+        };
         if part.kind == PartKind::Data && part.string("name").is_some_and(is_said) {
             *part = Part::of_text(text_or_data(part).unwrap_or_default());
         }
         // Some providers copy `providerMetadata` into the model's message, even a role.
         if is_of_end_user && part.get("extra").is_some() {
-            *part = part.clone().with("extra", &AI_SDK.wrap(AI_SDK.extra(part).only(&["providerReference"])));
+            *part = part.clone().with(
+                "extra",
+                &AI_SDK.wrap(AI_SDK.extra(part).only(&["providerReference"])),
+            );
         }
     }
-    if message.parts.iter().all(|part| part.kind != PartKind::File && part.text().trim().is_empty()) {
+    if message
+        .parts
+        .iter()
+        .all(|part| part.kind != PartKind::File && part.text().trim().is_empty())
+    {
         message.parts.retain(|part| part.kind != PartKind::Text);
         message.parts.push(Part::of_text(NO_MESSAGE.into()));
     }
@@ -90,7 +110,10 @@ enum EarlyStep {
 
 impl StreamDecoder {
     fn write(&mut self, part: Part, parts: &mut Vec<Part>) {
-        let begins_step = matches!(part.kind, PartKind::Text | PartKind::Reasoning | PartKind::ToolCall);
+        let begins_step = matches!(
+            part.kind,
+            PartKind::Text | PartKind::Reasoning | PartKind::ToolCall
+        );
         if std::mem::take(&mut self.early_step) == EarlyStep::Started && !begins_step {
             parts.push(Part::new(PartKind::Step));
         }
@@ -141,9 +164,17 @@ impl StreamDecoder {
             }
             ("delta", Some(_)) => part.with_text(event.required::<String>("delta")?),
             (_, Some(place)) => self.texts.remove(place).with("done", &true),
-            (_, None) => return Err(invalid("id", "must refer to a text part that has already started")),
+            (_, None) => {
+                return Err(invalid(
+                    "id",
+                    "must refer to a text part that has already started",
+                ));
+            }
         };
-        self.write(AI_SDK.with_extra(written, event.without(&["type", "id", "delta"])), parts);
+        self.write(
+            AI_SDK.with_extra(written, event.without(&["type", "id", "delta"])),
+            parts,
+        );
         Ok(())
     }
 
@@ -154,7 +185,12 @@ impl StreamDecoder {
             let delta: String = event.required("inputTextDelta")?;
             self.inputs
                 .get_mut(&id)
-                .ok_or_else(|| invalid("toolCallId", "must refer to a tool call that has already started"))?
+                .ok_or_else(|| {
+                    invalid(
+                        "toolCallId",
+                        "must refer to a tool call that has already started",
+                    )
+                })?
                 .push_str(&delta);
             self.write(call.with_text(delta), parts);
             return Ok(());
@@ -175,16 +211,25 @@ impl StreamDecoder {
             }
             // Without `done`, a page does not run a call whose input is invalid.
             call = call.with_some("done", (stage == "input-available").then_some(true));
-            self.open_calls.extend(Some(id).filter(|_| !event.is("providerExecuted")));
+            self.open_calls
+                .extend(Some(id).filter(|_| !event.is("providerExecuted")));
         }
         self.write(
-            AI_SDK.with_extra(call.with("name", &event.required::<String>("toolName")?), extra),
+            AI_SDK.with_extra(
+                call.with("name", &event.required::<String>("toolName")?),
+                extra,
+            ),
             parts,
         );
         Ok(())
     }
 
-    fn output(&mut self, stage: &str, event: &Object, parts: &mut Vec<Part>) -> Result<(), Refusal> {
+    fn output(
+        &mut self,
+        stage: &str,
+        event: &Object,
+        parts: &mut Vec<Part>,
+    ) -> Result<(), Refusal> {
         let id: String = event.required("toolCallId")?;
         self.inputs.remove(&id);
         let result = Part::new(PartKind::ToolResult).with("call", &id);
@@ -197,7 +242,14 @@ impl StreamDecoder {
         let extra = if stage == "input-error" {
             event.only(&["dynamic", "providerExecuted"])
         } else {
-            event.without(&["type", "toolCallId", "toolName", "input", "output", "errorText"])
+            event.without(&[
+                "type",
+                "toolCallId",
+                "toolName",
+                "input",
+                "output",
+                "errorText",
+            ])
         };
         self.write(AI_SDK.with_extra(result, extra), parts);
         if !event.is("preliminary") {
@@ -214,20 +266,29 @@ impl StreamDecoder {
     fn tool(&mut self, stage: &str, event: &Object, parts: &mut Vec<Part>) -> Result<(), Refusal> {
         match stage {
             "input-start" | "input-delta" | "input-available" => self.input(stage, event, parts)?,
-            "input-error" => {
-                self.input(stage, event, parts).and_then(|()| self.output(stage, event, parts))?
+            "input-error" => self
+                .input(stage, event, parts)
+                .and_then(|()| self.output(stage, event, parts))?,
+            "output-available" | "output-error" | "output-denied" => {
+                self.output(stage, event, parts)?
             }
-            "output-available" | "output-error" | "output-denied" => self.output(stage, event, parts)?,
             "approval-request" => {
-                event.required::<String>("approvalId").and(event.required::<String>("toolCallId"))?;
+                event
+                    .required::<String>("approvalId")
+                    .and(event.required::<String>("toolCallId"))?;
                 self.approvals.push(event.clone());
             }
             _ => {
                 let decided: Vec<Object> = self
                     .approvals
-                    .extract_if(.., |request| request.get("approvalId") == event.get("approvalId"))
+                    .extract_if(.., |request| {
+                        request.get("approvalId") == event.get("approvalId")
+                    })
                     .collect();
-                decided.iter().chain([event]).for_each(|event| self.write(AI_SDK.raw(event), parts));
+                decided
+                    .iter()
+                    .chain([event])
+                    .for_each(|event| self.write(AI_SDK.raw(event), parts));
             }
         }
         Ok(())
@@ -240,11 +301,17 @@ impl StreamDecoder {
             extra: AI_SDK.wrap(request.without(&["type", "approvalId", "toolCallId"])),
             ..Question::input(request.text("approvalId").into(), request.string("reason"))
         });
-        let needs_approval =
-            |call: &&String| self.approvals.iter().any(|request| request.text("toolCallId") == **call);
+        let needs_approval = |call: &&String| {
+            self.approvals
+                .iter()
+                .any(|request| request.text("toolCallId") == **call)
+        };
         approvals
             .chain(
-                self.open_calls.iter().filter(|call| !needs_approval(call)).map(|call| tool_question(call)),
+                self.open_calls
+                    .iter()
+                    .filter(|call| !needs_approval(call))
+                    .map(|call| tool_question(call)),
             )
             .collect()
     }
@@ -255,7 +322,8 @@ fn is_same_json(streamed: &str, input: &Json) -> bool {
     let is_same_value = serde_json::from_str::<Json>(streamed)
         .is_ok_and(|streamed| fingerprint(&streamed) == fingerprint(input));
     is_same_value
-        && streamed.replace(char::is_whitespace, "") == input.as_str().replace(char::is_whitespace, "")
+        && streamed.replace(char::is_whitespace, "")
+            == input.as_str().replace(char::is_whitespace, "")
 }
 
 impl Decoder for StreamDecoder {
@@ -266,7 +334,11 @@ impl Decoder for StreamDecoder {
             ("start" | "finish", "") => {
                 if event.has("messageMetadata") {
                     self.write(
-                        AI_SDK.raw(&event.only(&["messageMetadata"]).with("type", "message-metadata")),
+                        AI_SDK.raw(
+                            &event
+                                .only(&["messageMetadata"])
+                                .with("type", "message-metadata"),
+                        ),
                         parts,
                     );
                 }
@@ -291,7 +363,10 @@ impl Decoder for StreamDecoder {
             ("reset", "step") => {}
             ("error", "") => return failed(Failure::reported(&event.json("errorText"))),
             ("abort", "") => {
-                return failed(Failure::lasting("server_error", "the server aborted its answer"));
+                return failed(Failure::lasting(
+                    "server_error",
+                    "the server aborted its answer",
+                ));
             }
             ("text", stage @ ("start" | "delta" | "end")) => {
                 self.text(PartKind::Text, stage, event, parts)?
@@ -307,7 +382,10 @@ impl Decoder for StreamDecoder {
 
     fn end(&mut self, is_done: bool, parts: &mut Vec<Part>) -> Option<Outcome> {
         // A route that writes its own events may leave out `finish`, but a step that has begun must end.
-        let finish = self.finish.take().or_else(|| (is_done && !self.is_in_step).then(Object::default))?;
+        let finish = self
+            .finish
+            .take()
+            .or_else(|| (is_done && !self.is_in_step).then(Object::default))?;
         let reason = finish.text("finishReason");
         if matches!(&*reason, "error" | "interrupted") {
             return Some(Outcome::Failed(Failure::cut_short(&reason)));
@@ -332,7 +410,11 @@ impl Decoder for StreamDecoder {
             parts.push(AI_SDK.raw(&finish));
         }
         self.keep_results(parts);
-        Some(if self.has_results { Outcome::AfterTools } else { Outcome::Completed(None) })
+        Some(if self.has_results {
+            Outcome::AfterTools
+        } else {
+            Outcome::Completed(None)
+        })
     }
 }
 

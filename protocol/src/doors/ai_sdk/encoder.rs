@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use super::AI_SDK;
-use super::calls::{Call, approval_prompt, approval_request, question_call, question_call_id, result_event};
+use super::calls::{
+    Call, approval_prompt, approval_request, question_call, question_call_id, result_event,
+};
 use super::client_copy::ClientCopy;
 use super::content::{OpenText, finish_reason, raw_events, whole_part};
 use super::request::Continuation;
@@ -74,7 +76,11 @@ pub struct MessageEncoder {
 
 impl MessageEncoder {
     #[must_use]
-    pub fn new(message_id: String, respondent: Respondent, continued: Option<Continuation>) -> Self {
+    pub fn new(
+        message_id: String,
+        respondent: Respondent,
+        continued: Option<Continuation>,
+    ) -> Self {
         Self {
             message_id,
             respondent,
@@ -106,9 +112,14 @@ impl MessageEncoder {
         parts: &[Part],
         is_ended: bool,
     ) -> Vec<Object> {
-        let mut encoder = Self { is_history: true, ..Self::new(message_id.into(), respondent, None) };
+        let mut encoder = Self {
+            is_history: true,
+            ..Self::new(message_id.into(), respondent, None)
+        };
         let mut events = Vec::new();
-        parts.iter().for_each(|part| encoder.part(part, &mut events));
+        parts
+            .iter()
+            .for_each(|part| encoder.part(part, &mut events));
         encoder.end_texts(&mut events);
         if is_ended {
             encoder.fail_open_calls(&mut events);
@@ -126,7 +137,10 @@ impl MessageEncoder {
             self.part(part, events);
         }
         self.is_replaying = false;
-        for part in parts.iter().filter(|part| part.kind == PartKind::ToolCall && part.is("done")) {
+        for part in parts
+            .iter()
+            .filter(|part| part.kind == PartKind::ToolCall && part.is("done"))
+        {
             let id = part.string("id").filter(|id| self.open_calls.contains(id));
             if let Some(call) = id
                 .and_then(|id| self.calls.get_mut(&id))
@@ -139,7 +153,9 @@ impl MessageEncoder {
 
     /// Comes before each event that adds a part to the message.
     fn before_new_part(&mut self, seq: u64, is_model_output: bool, events: &mut Vec<Object>) {
-        if self.next_step == NextStep::AnyPart || self.next_step == NextStep::ModelOutput && is_model_output {
+        if self.next_step == NextStep::AnyPart
+            || self.next_step == NextStep::ModelOutput && is_model_output
+        {
             self.next_step = NextStep::Nothing;
             if self.open_calls.is_empty() && (self.step_seq.is_some() || !self.has_step) {
                 self.start_step(seq, events);
@@ -153,7 +169,10 @@ impl MessageEncoder {
         self.step_seq = None;
         // More input would reach the client as a second call in the new step.
         for id in std::mem::take(&mut self.step_calls) {
-            self.calls.get_mut(&id).into_iter().for_each(|call| call.complete(events));
+            self.calls
+                .get_mut(&id)
+                .into_iter()
+                .for_each(|call| call.complete(events));
         }
         if self.copy.take_text("step-start", seq, 0).is_none() {
             self.finish_step(events);
@@ -173,12 +192,18 @@ impl MessageEncoder {
         if !self.texts.contains_key(&seq) {
             self.open_text(part, events);
         }
-        let Some(open) = self.texts.get_mut(&seq) else { return };
+        let Some(open) = self.texts.get_mut(&seq) else {
+            return;
+        };
         open.extra = part.get("extra").cloned();
         let delta = unsent(part.text(), &mut open.sent);
         if !delta.is_empty() {
             open.start(events);
-            let kind = if part.kind == PartKind::Text { "text-delta" } else { "reasoning-delta" };
+            let kind = if part.kind == PartKind::Text {
+                "text-delta"
+            } else {
+                "reasoning-delta"
+            };
             events.push(object! { "type": kind, "id": open.id, "delta": delta });
         }
         if part.is("done") {
@@ -212,15 +237,25 @@ impl MessageEncoder {
     }
 
     fn end_texts(&mut self, events: &mut Vec<Object>) {
-        events.extend(std::mem::take(&mut self.texts).into_values().filter_map(OpenText::end));
+        events.extend(
+            std::mem::take(&mut self.texts)
+                .into_values()
+                .filter_map(OpenText::end),
+        );
     }
 
     fn call(&mut self, part: &Part, events: &mut Vec<Object>) {
         let id = part.string("id").unwrap_or_default();
-        if self.calls.get(&id).is_none_or(|call| call.seq != seq_of(part)) {
+        if self
+            .calls
+            .get(&id)
+            .is_none_or(|call| call.seq != seq_of(part))
+        {
             self.open_call(&id, part, events);
         }
-        let Some(call) = self.calls.get_mut(&id) else { return };
+        let Some(call) = self.calls.get_mut(&id) else {
+            return;
+        };
         call.grow(part, events);
         if self.is_history || part.is("done") && !self.is_replaying && call.has_valid_input() {
             call.make_available(events);
@@ -244,7 +279,9 @@ impl MessageEncoder {
 
     fn result(&mut self, result: &Part, events: &mut Vec<Object>) {
         let id = result.string("call").unwrap_or_default();
-        let Some(call) = self.calls.get_mut(&id) else { return };
+        let Some(call) = self.calls.get_mut(&id) else {
+            return;
+        };
         call.complete(events);
         call.has_result = true;
         self.open_calls.remove(&id);
@@ -259,10 +296,13 @@ impl MessageEncoder {
             if !question.admits(self.respondent) {
                 continue;
             }
-            let own =
-                own_call(&question).filter(|call| self.calls.get(*call).is_some_and(|call| !call.has_result));
+            let own = own_call(&question)
+                .filter(|call| self.calls.get(*call).is_some_and(|call| !call.has_result));
             let call = own.map(str::to_owned).unwrap_or_else(|| {
-                self.call(&question_call(&self.message_id, &question, seq_of(wait)), events);
+                self.call(
+                    &question_call(&self.message_id, &question, seq_of(wait)),
+                    events,
+                );
                 question_call_id(&self.message_id, &question)
             });
             if self.is_history && question.kind == QuestionKind::Approval {
@@ -278,14 +318,19 @@ impl MessageEncoder {
         let asked: HashSet<&String> = self.questions.values().map(|(_, call)| call).collect();
         if self.open_calls.iter().any(|id| asked.contains(id)) {
             for id in self.open_calls.iter().filter(|id| !asked.contains(id)) {
-                self.calls.get_mut(id).into_iter().for_each(|call| call.leave_to_worker(events));
+                self.calls
+                    .get_mut(id)
+                    .into_iter()
+                    .for_each(|call| call.leave_to_worker(events));
             }
         }
     }
 
     fn answer(&mut self, answer: &Part, events: &mut Vec<Object>) {
-        let Some((question, call)) =
-            answer.string("question").and_then(|id| self.questions.get(&id)).cloned()
+        let Some((question, call)) = answer
+            .string("question")
+            .and_then(|id| self.questions.get(&id))
+            .cloned()
         else {
             return;
         };
@@ -311,10 +356,13 @@ impl MessageEncoder {
             "message-metadata" => true,
             // An approval that a relayed server has decided by itself.
             "tool-approval-request" => {
-                self.calls.contains_key(&*event.text("toolCallId")) && self.raw_approvals.insert(approval())
+                self.calls.contains_key(&*event.text("toolCallId"))
+                    && self.raw_approvals.insert(approval())
             }
             "tool-approval-response" => self.raw_approvals.remove(&approval()),
-            kind if kind.is_empty() || STRUCTURAL.iter().any(|start| kind.starts_with(start)) => false,
+            kind if kind.is_empty() || STRUCTURAL.iter().any(|start| kind.starts_with(start)) => {
+                false
+            }
             _ => return self.whole(event.without(&[]), seq, true, events),
         };
         if is_valid && seq > self.copy.wait_seq {
@@ -335,19 +383,30 @@ impl MessageEncoder {
 
     /// Sends again what discarded parts had replaced before the part at `first`.
     fn restore(&mut self, kept: &[Part], discarded: &[Part], first: u64, events: &mut Vec<Object>) {
-        let mut replaced: HashSet<String> = discarded.iter().filter_map(|part| part.string("call")).collect();
+        let mut replaced: HashSet<String> = discarded
+            .iter()
+            .filter_map(|part| part.string("call"))
+            .collect();
         replaced.retain(|id| {
             self.calls
                 .get_mut(id)
                 .is_some_and(|call| call.seq < first && std::mem::take(&mut call.has_result))
         });
-        let changed: HashSet<u64> = discarded.iter().map(seq_of).filter(|seq| *seq < first).collect();
+        let changed: HashSet<u64> = discarded
+            .iter()
+            .map(seq_of)
+            .filter(|seq| *seq < first)
+            .collect();
         let mut of_clients = ClientCalls::default();
         for part in kept.iter().filter(|part| part.is_own()) {
             let answered = of_clients.result_in(part);
             let part = answered.as_ref().unwrap_or(part);
             match part.kind {
-                PartKind::ToolResult if part.string("call").is_some_and(|call| replaced.contains(&call)) => {
+                PartKind::ToolResult
+                    if part
+                        .string("call")
+                        .is_some_and(|call| replaced.contains(&call)) =>
+                {
                     self.result(part, events)
                 }
                 PartKind::Data | PartKind::Task if changed.contains(&seq_of(part)) => {
@@ -381,11 +440,15 @@ impl Encoder for MessageEncoder {
 
     fn begin(&mut self, parts: &[Part], is_all: bool, events: &mut Vec<Object>) {
         let continued = self.continued.take();
-        self.copy = continued.as_ref().map(|sent| ClientCopy::of(sent, parts)).unwrap_or_default();
+        self.copy = continued
+            .as_ref()
+            .map(|sent| ClientCopy::of(sent, parts))
+            .unwrap_or_default();
         events.push(object! { "type": "start", "messageId": self.message_id });
         events.extend(self.copy.is_stale.then(|| object! { "type": "reset-step" }));
         self.replay(parts, true, events);
-        self.is_idle = continued.is_some() && is_all && !self.has_added_part && !self.copy.is_waiting;
+        self.is_idle =
+            continued.is_some() && is_all && !self.has_added_part && !self.copy.is_waiting;
         if self.is_idle {
             // An empty step stops a client that would post again after results. The client stores that step at `start`.
             events.insert(0, object! { "type": "start-step" });
@@ -404,8 +467,13 @@ impl Encoder for MessageEncoder {
             self.end_texts(events);
         }
         if part.ends_step() {
-            let is_start = part.kind == PartKind::Step && AI_SDK.extra(part).kind() != "finish-step";
-            self.next_step = if is_start { NextStep::AnyPart } else { NextStep::ModelOutput };
+            let is_start =
+                part.kind == PartKind::Step && AI_SDK.extra(part).kind() != "finish-step";
+            self.next_step = if is_start {
+                NextStep::AnyPart
+            } else {
+                NextStep::ModelOutput
+            };
         }
         match part.kind {
             _ if !part.is_own() => {}
@@ -415,7 +483,9 @@ impl Encoder for MessageEncoder {
             PartKind::ToolResult => self.result(part, events),
             PartKind::Wait => self.ask(part, events),
             PartKind::Answer => self.answer(part, events),
-            PartKind::Raw => raw_events(part).into_iter().for_each(|event| self.raw(event, seq, events)),
+            PartKind::Raw => raw_events(part)
+                .into_iter()
+                .for_each(|event| self.raw(event, seq, events)),
             PartKind::File if !is_new => {}
             // No client reads a name in a file's event, and early ones throw at it.
             PartKind::File if !self.is_history => {
@@ -430,9 +500,14 @@ impl Encoder for MessageEncoder {
     fn restart(&mut self, kept: &[Part], discarded: &[Part], events: &mut Vec<Object>) -> Flow {
         self.copy = ClientCopy::default();
         let first = self.step_seq.unwrap_or(u64::MAX);
-        let is_shown =
-            |part: &&Part| part.is_own() && (part.kind != PartKind::Raw || !raw_events(part).is_empty());
-        if discarded.iter().filter(is_shown).any(|part| seq_of(part) >= first) {
+        let is_shown = |part: &&Part| {
+            part.is_own() && (part.kind != PartKind::Raw || !raw_events(part).is_empty())
+        };
+        if discarded
+            .iter()
+            .filter(is_shown)
+            .any(|part| seq_of(part) >= first)
+        {
             events.push(object! { "type": "reset-step" });
             self.texts.clear();
             self.raw_approvals.clear();
@@ -441,7 +516,11 @@ impl Encoder for MessageEncoder {
             self.step_seq = None;
             self.last_seq = 0;
             // The client's step may have begun before the last of the worker's.
-            self.replay(&kept[kept.partition_point(|part| seq_of(part) < first)..], false, events);
+            self.replay(
+                &kept[kept.partition_point(|part| seq_of(part) < first)..],
+                false,
+                events,
+            );
             self.last_seq = kept.last().map_or(0, seq_of);
             if !self.has_step {
                 self.next_step = NextStep::ModelOutput;
@@ -452,19 +531,34 @@ impl Encoder for MessageEncoder {
     }
 
     fn wait(&mut self, _: &[Part], open: &[Question], events: &mut Vec<Object>) -> Flow {
-        for (question, call) in open.iter().filter_map(|question| self.questions.get(&question.id)) {
-            self.calls.get_mut(call).into_iter().for_each(|call| call.make_available(events));
+        for (question, call) in open
+            .iter()
+            .filter_map(|question| self.questions.get(&question.id))
+        {
+            self.calls
+                .get_mut(call)
+                .into_iter()
+                .for_each(|call| call.make_available(events));
             if question.kind == QuestionKind::Approval {
-                events
-                    .extend(approval_prompt(question).into_iter().chain([approval_request(question, call)]));
+                events.extend(
+                    approval_prompt(question)
+                        .into_iter()
+                        .chain([approval_request(question, call)]),
+                );
             }
         }
-        if open.iter().any(|question| !question.admits(self.respondent)) {
+        if open
+            .iter()
+            .any(|question| !question.admits(self.respondent))
+        {
             events.push(
                 object! { "type": "data-waiting", "data": object! { "for": "owner" }, "transient": true },
             );
         }
-        self.close(object! { "type": "finish", "finishReason": "tool-calls" }, events);
+        self.close(
+            object! { "type": "finish", "finishReason": "tool-calls" },
+            events,
+        );
         Flow::End
     }
 
@@ -474,7 +568,8 @@ impl Encoder for MessageEncoder {
         let last = match ending.status {
             TaskStatus::Failed => object! { "type": "error", "errorText": failure(ending).1 },
             TaskStatus::Cancelled if !self.is_idle => object! { "type": "abort" },
-            _ => std::mem::take(&mut self.finish).or(object! { "type": "finish", "finishReason": reason }),
+            _ => std::mem::take(&mut self.finish)
+                .or(object! { "type": "finish", "finishReason": reason }),
         };
         self.close(last, events);
     }

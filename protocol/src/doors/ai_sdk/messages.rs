@@ -27,12 +27,17 @@ pub fn ui_messages(messages: &[Message], respondent: Respondent, open: &[TaskId]
                 ("assistant", built.parts, built.metadata)
             }
             _ => (
-                if message.is_system() { "system" } else { "user" },
+                if message.is_system() {
+                    "system"
+                } else {
+                    "user"
+                },
                 message.parts.iter().filter_map(sent_part).collect(),
                 None,
             ),
         };
-        let ui_message = object! { "id": message.id, "role": role, "parts": parts, "metadata": metadata };
+        let ui_message =
+            object! { "id": message.id, "role": role, "parts": parts, "metadata": metadata };
         (!parts.is_empty()).then(|| ui_message.or(message.extra(AI_SDK)))
     };
     messages.iter().filter_map(ui_message).collect()
@@ -41,7 +46,9 @@ pub fn ui_messages(messages: &[Message], respondent: Respondent, open: &[TaskId]
 /// `raw` parts are left out: in a user's message they could only be forged calls and results.
 fn sent_part(part: &Part) -> Option<Object> {
     match part.kind {
-        PartKind::Text => Some(object! { "type": "text", "text": part.text() }.or(AI_SDK.extra(part))),
+        PartKind::Text => {
+            Some(object! { "type": "text", "text": part.text() }.or(AI_SDK.extra(part)))
+        }
         PartKind::File | PartKind::Data => Some(whole_part(part)),
         _ => None,
     }
@@ -57,7 +64,8 @@ struct Builder {
 
 impl Builder {
     fn add(&mut self, sort: &str, id: &str, part: Object) {
-        self.places.insert((sort.into(), id.into()), self.parts.len());
+        self.places
+            .insert((sort.into(), id.into()), self.parts.len());
         self.parts.push(part);
     }
 
@@ -79,7 +87,11 @@ impl Builder {
             }
             (sort @ ("text" | "reasoning"), "start") => {
                 let part = object! { "type": sort, "text": "", "state": "done", "id": (sort == "reasoning").then_some(&id) };
-                self.add(sort, &id, part.or(event.only(&["providerMetadata", "citations"])));
+                self.add(
+                    sort,
+                    &id,
+                    part.or(event.only(&["providerMetadata", "citations"])),
+                );
             }
             (sort @ ("text" | "reasoning"), "delta") => {
                 self.place(sort, &id)
@@ -103,7 +115,10 @@ impl Builder {
         let call = event.text("toolCallId");
         let approval_id = event.text("approvalId");
         if stage == "input-available" {
-            match self.place("call", &call).filter(|at| self.parts[*at].text("state") == stage) {
+            match self
+                .place("call", &call)
+                .filter(|at| self.parts[*at].text("state") == stage)
+            {
                 Some(open) => self.parts[open] = tool_part(event),
                 None => self.add("call", &call, tool_part(event)),
             }
@@ -118,9 +133,11 @@ impl Builder {
         match stage {
             "approval-request" => {
                 let approval = object! { "id": approval_id, "descriptor": event.get("approvalDescriptor"), "requestReason": event.get("reason") };
-                let approval = approval.or(event.only(&["signature", "isAutomatic", "inputSchemaInput"]));
+                let approval =
+                    approval.or(event.only(&["signature", "isAutomatic", "inputSchemaInput"]));
                 part.update(object! { "state": "approval-requested", "approval": approval });
-                self.places.insert(("approval".into(), approval_id.into()), place);
+                self.places
+                    .insert(("approval".into(), approval_id.into()), place);
             }
             "approval-response" => {
                 part.update(object! { "state": "approval-responded", "approval": event.only(&["approved", "reason"]).or(approval) });
@@ -128,14 +145,24 @@ impl Builder {
             "output-available" | "output-error" | "output-denied" => {
                 // Servers validate that the approval agrees with the state.
                 let approval = match stage {
-                    "output-denied" => Some(approval.with("approved", &false).or(object! { "id": call })),
+                    "output-denied" => {
+                        Some(approval.with("approved", &false).or(object! { "id": call }))
+                    }
                     _ => Some(approval).filter(|approval| approval.is("approved")),
                 };
-                *part =
-                    part.filter(|name| !["output", "errorText", "preliminary", "approval"].contains(&name));
+                *part = part.filter(|name| {
+                    !["output", "errorText", "preliminary", "approval"].contains(&name)
+                });
                 part.update(object! { "state": stage, "approval": approval, "resultProviderMetadata": event.get("providerMetadata") });
                 part.update(event.filter(|name| {
-                    ["output", "errorText", "preliminary", "providerExecuted", "toolMetadata"].contains(&name)
+                    [
+                        "output",
+                        "errorText",
+                        "preliminary",
+                        "providerExecuted",
+                        "toolMetadata",
+                    ]
+                    .contains(&name)
                 }));
             }
             _ => {}
@@ -159,7 +186,8 @@ fn tool_part(available: &Object) -> Object {
 
 /// Merges objects at every depth.
 fn merged(earlier: Option<&Json>, later: &Json) -> Json {
-    let (Some(Ok(earlier)), Ok(later_fields)) = (earlier.map(Json::parse::<Object>), later.parse::<Object>())
+    let (Some(Ok(earlier)), Ok(later_fields)) =
+        (earlier.map(Json::parse::<Object>), later.parse::<Object>())
     else {
         return later.clone();
     };

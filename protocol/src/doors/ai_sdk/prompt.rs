@@ -25,11 +25,16 @@ fn said(role: &str, text: &str, id: String) -> Object {
 
 pub(super) fn for_model(messages: Vec<Object>) -> Vec<Object> {
     let messages: Vec<Object> = messages.into_iter().flat_map(split_at_steering).collect();
-    let runs: Vec<&[Object]> =
-        messages.chunk_by(|message, next| is_answer(message) && is_answer(next)).collect();
+    let runs: Vec<&[Object]> = messages
+        .chunk_by(|message, next| is_answer(message) && is_answer(next))
+        .collect();
     let each = runs.iter().enumerate().filter_map(|(place, run)| {
         let last = run.last()?.clone();
-        Some(if is_answer(&last) { last.with("parts", &steps_of(run, place + 1 < runs.len())) } else { last })
+        Some(if is_answer(&last) {
+            last.with("parts", &steps_of(run, place + 1 < runs.len()))
+        } else {
+            last
+        })
     });
     alternating(each, said)
 }
@@ -42,14 +47,20 @@ fn split_at_steering(message: Object) -> Vec<Object> {
     let mut split = Vec::new();
     let mut parts = Vec::new();
     for part in message.objects("parts") {
-        let steering = if part.kind() == "data-steering" { part.object("data").string("text") } else { None };
+        let steering = if part.kind() == "data-steering" {
+            part.object("data").string("text")
+        } else {
+            None
+        };
         let Some(text) = steering else {
             parts.push(part);
             continue;
         };
         let id = format!("{}-steering-{}", message.text("id"), split.len());
         if !parts.is_empty() {
-            split.push(object! { "id": format!("before-{id}"), "role": "assistant", "parts": parts });
+            split.push(
+                object! { "id": format!("before-{id}"), "role": "assistant", "parts": parts },
+            );
             parts.clear();
         }
         split.push(said("user", &text, id));
@@ -94,7 +105,8 @@ fn steps_of(answers: &[Object], is_followed: bool) -> Vec<Object> {
 
 /// The id of a call that stands for a question is too long for OpenAI, and has a colon, which Anthropic refuses.
 fn shorten_question_id(tool: &mut Object) {
-    let is_question = task_in(&tool.text("toolCallId")).is_some_and(|(_, rest)| rest.starts_with(':'));
+    let is_question =
+        task_in(&tool.text("toolCallId")).is_some_and(|(_, rest)| rest.starts_with(':'));
     if is_question {
         let id = format!("call_{:x}", fingerprint(&tool.json("toolCallId")));
         tool.set("toolCallId", &id);

@@ -37,7 +37,10 @@ pub struct Continuation {
 
 #[must_use]
 pub fn unknown_answer() -> Refusal {
-    invalid("messages", "must end with a user message, or with an assistant message from this conversation")
+    invalid(
+        "messages",
+        "must end with a user message, or with an assistant message from this conversation",
+    )
 }
 
 impl Request {
@@ -48,32 +51,48 @@ impl Request {
             // A page whose server kept the history sends only its last message.
             messages.extend(body.optional::<Object>("message")?);
         }
-        let trigger = body.optional("trigger")?.unwrap_or_else(|| SUBMIT.to_owned());
+        let trigger = body
+            .optional("trigger")?
+            .unwrap_or_else(|| SUBMIT.to_owned());
         let named: Option<String> = body.optional("messageId")?;
-        let options =
-            body.filter(|name| !REQUEST_FIELDS.contains(&name) || name == "trigger" && trigger == REGENERATE);
+        let options = body.filter(|name| {
+            !REQUEST_FIELDS.contains(&name) || name == "trigger" && trigger == REGENERATE
+        });
         let is_continued = |message: &&Object| {
             trigger == SUBMIT
                 && named.is_some()
                 && message.string("id") == named
                 && message.text("role") == "assistant"
         };
-        let last = messages.iter().rfind(is_continued).or(messages.last()).ok_or_else(unknown_answer)?;
-        let previous = messages.iter().nth_back(1).filter(|_| last.text("role") == "user");
-        let previous = previous.and_then(|message| Continuation::read(message, Object::default()).ok());
+        let last = messages
+            .iter()
+            .rfind(is_continued)
+            .or(messages.last())
+            .ok_or_else(unknown_answer)?;
+        let previous = messages
+            .iter()
+            .nth_back(1)
+            .filter(|_| last.text("role") == "user");
+        let previous =
+            previous.and_then(|message| Continuation::read(message, Object::default()).ok());
         let previous = previous.filter(|sent| !sent.calls.is_empty());
         let action = match &*last.text("role") {
             "assistant" => Action::Continue(Continuation::read(last, options)?),
             "user" => {
-                let key =
-                    last.string("id").filter(|id| trigger == SUBMIT && named.is_none() && !id.is_empty());
+                let key = last
+                    .string("id")
+                    .filter(|id| trigger == SUBMIT && named.is_none() && !id.is_empty());
                 let mut new = LastMessage::of(messages, AI_SDK.wrap(options), read_message)?;
                 new.request.key = key;
                 Action::Send(Box::new(new))
             }
             _ => return Err(unknown_answer()),
         };
-        Ok(Self { conversation, action, previous })
+        Ok(Self {
+            conversation,
+            action,
+            previous,
+        })
     }
 }
 
@@ -82,15 +101,26 @@ impl Continuation {
         let task = message.text("id").parse().map_err(|_| unknown_answer())?;
         let parts = message.list("parts")?;
         let tools = || parts.iter().filter(|part| is_tool(part));
-        let calls = tools().filter_map(|part| Some((part.string("toolCallId")?, part.clone()))).collect();
+        let calls = tools()
+            .filter_map(|part| Some((part.string("toolCallId")?, part.clone())))
+            .collect();
         let approvals = tools().map(|part| part.object("approval"));
-        let approvals = approvals.filter_map(|approval| Some((approval.string("id")?, approval))).collect();
-        Ok(Self { task, options, parts, calls, approvals })
+        let approvals = approvals
+            .filter_map(|approval| Some((approval.string("id")?, approval)))
+            .collect();
+        Ok(Self {
+            task,
+            options,
+            parts,
+            calls,
+            approvals,
+        })
     }
 
     #[must_use]
     pub fn tool_answer(&self, question: &Question) -> Option<Answer> {
-        self.answer(question).filter(|_| question.kind == QuestionKind::Tool)
+        self.answer(question)
+            .filter(|_| question.kind == QuestionKind::Tool)
     }
 
     #[must_use]
@@ -98,7 +128,10 @@ impl Continuation {
         if question.kind == QuestionKind::Approval {
             let approval = self.approvals.get(&question.id)?;
             let is_approved: bool = approval.required("approved").ok()?;
-            return Some(Answer { reason: approval.string("reason"), ..answer(question, &is_approved) });
+            return Some(Answer {
+                reason: approval.string("reason"),
+                ..answer(question, &is_approved)
+            });
         }
         let call = self
             .calls
@@ -128,7 +161,13 @@ fn read_message(sent: &Object) -> Result<Message, Refusal> {
         parts.extend(sent.string("content").map(Part::of_text));
     }
     let extra = AI_SDK.wrap(sent.without(&["id", "role", "parts", "content"]));
-    Ok(Message { id: sent.optional("id")?, role, parts, extra, task: None })
+    Ok(Message {
+        id: sent.optional("id")?,
+        role,
+        parts,
+        extra,
+        task: None,
+    })
 }
 
 fn read_text(kind: PartKind, sent: &Object) -> Result<Part, Refusal> {
@@ -140,7 +179,8 @@ fn read_text(kind: PartKind, sent: &Object) -> Result<Part, Refusal> {
 pub(super) fn read_part(sent: &Object) -> Result<Part, Refusal> {
     let kind: String = sent.required("type")?;
     if let Some(name) = kind.strip_prefix("data-") {
-        let part = data_part(name, &sent.json("data")).with_some("id", sent.optional::<String>("id")?);
+        let part =
+            data_part(name, &sent.json("data")).with_some("id", sent.optional::<String>("id")?);
         let part = part.with_some("transient", sent.optional::<bool>("transient")?);
         return Ok(AI_SDK.with_extra(part, sent.without(&["type", "data", "id", "transient"])));
     }
@@ -152,7 +192,10 @@ pub(super) fn read_part(sent: &Object) -> Result<Part, Refusal> {
                 sent.optional("mediaType")?,
                 sent.optional("filename")?,
             );
-            Ok(AI_SDK.with_extra(part, sent.without(&["type", "url", "mediaType", "filename"])))
+            Ok(AI_SDK.with_extra(
+                part,
+                sent.without(&["type", "url", "mediaType", "filename"]),
+            ))
         }
         _ => Ok(AI_SDK.raw(sent)),
     }
@@ -169,13 +212,24 @@ fn read_tool(sent: &Object) -> Vec<Part> {
         _ => return Vec::new(),
     };
     let kind = sent.kind();
-    let name = kind.strip_prefix("tool-").map_or_else(|| sent.text("toolName"), Into::into);
-    let call = Part::new(PartKind::ToolCall).with("id", &id).with("name", &name).with("done", &true);
+    let name = kind
+        .strip_prefix("tool-")
+        .map_or_else(|| sent.text("toolName"), Into::into);
+    let call = Part::new(PartKind::ToolCall)
+        .with("id", &id)
+        .with("name", &name)
+        .with("done", &true);
     let extra = sent
         .only(&["providerExecuted", "title", "toolMetadata"])
         .with("providerMetadata", &sent.get("callProviderMetadata"))
         .with("dynamic", &(kind == "dynamic-tool").then_some(true));
-    vec![AI_SDK.with_extra(call.with_text(sent.get("input").map_or("{}", Json::as_str)), extra), result]
+    vec![
+        AI_SDK.with_extra(
+            call.with_text(sent.get("input").map_or("{}", Json::as_str)),
+            extra,
+        ),
+        result,
+    ]
 }
 
 #[cfg(test)]

@@ -7,15 +7,26 @@ use crate::doors::fixture::{parsed, value};
 
 #[test]
 fn reserved_fields_are_left_out_in_any_spelling() {
-    let fields = parsed(json!({ "threadId": 1, "thread_id": 1, "THREADID": 1, "meſſages": 1, "thread": 1 }));
-    assert_eq!(value(except(&fields, &["threadId", "messages"])), json!({ "thread": 1 }));
+    let fields =
+        parsed(json!({ "threadId": 1, "thread_id": 1, "THREADID": 1, "meſſages": 1, "thread": 1 }));
+    assert_eq!(
+        value(except(&fields, &["threadId", "messages"])),
+        json!({ "thread": 1 })
+    );
 }
 
 #[test]
 fn new_options_replace_only_those_of_their_protocol() {
     let options = Json::of(&json!({ "a": { "n": 1 }, "model": "m" }));
-    let replaced = |fields| Protocol("a").replace_in(Some(&options), &parsed(fields)).map(value);
-    assert_eq!(replaced(json!({ "k": 2 })), Some(json!({ "a": { "k": 2 }, "model": "m" })));
+    let replaced = |fields| {
+        Protocol("a")
+            .replace_in(Some(&options), &parsed(fields))
+            .map(value)
+    };
+    assert_eq!(
+        replaced(json!({ "k": 2 })),
+        Some(json!({ "a": { "k": 2 }, "model": "m" }))
+    );
     assert_eq!(replaced(json!({ "n": 1 })), None);
 }
 

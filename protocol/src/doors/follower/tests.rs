@@ -15,13 +15,23 @@ fn note(sentence: String, events: &mut Vec<Object>) {
 }
 
 fn describe(parts: &[Part]) -> String {
-    let content = |part: &Part| part.get("data").map_or(part.text(), Json::as_str).to_owned();
-    parts.iter().map(|part| format!("{}({})", part.kind.as_str(), content(part))).collect()
+    let content = |part: &Part| {
+        part.get("data")
+            .map_or(part.text(), Json::as_str)
+            .to_owned()
+    };
+    parts
+        .iter()
+        .map(|part| format!("{}({})", part.kind.as_str(), content(part)))
+        .collect()
 }
 
 impl Encoder for Recorder {
     fn begin(&mut self, parts: &[Part], is_all: bool, events: &mut Vec<Object>) {
-        note(format!("begin with {} parts, all: {is_all}", parts.len()), events);
+        note(
+            format!("begin with {} parts, all: {is_all}", parts.len()),
+            events,
+        );
     }
 
     fn part(&mut self, part: &Part, events: &mut Vec<Object>) {
@@ -29,7 +39,10 @@ impl Encoder for Recorder {
     }
 
     fn restart(&mut self, kept: &[Part], discarded: &[Part], events: &mut Vec<Object>) -> Flow {
-        note(format!("keep {}, discard {}", describe(kept), describe(discarded)), events);
+        note(
+            format!("keep {}, discard {}", describe(kept), describe(discarded)),
+            events,
+        );
         Flow::Continue
     }
 
@@ -48,14 +61,20 @@ impl Encoder for Recorder {
 }
 
 fn notes(follower: &mut Follower<Recorder>) -> Vec<String> {
-    follower.take().iter().map(|event| event.text("note").into()).collect()
+    follower
+        .take()
+        .iter()
+        .map(|event| event.text("note").into())
+        .collect()
 }
 
 /// A follower that has got these outputs since its last events.
 fn after_burst(outputs: &[Value]) -> Follower<Recorder> {
     let mut follower = Follower::new(Recorder, Output::default(), Vec::new());
     follower.take();
-    chunks_of(outputs).iter().for_each(|chunk| follower.chunk(chunk));
+    chunks_of(outputs)
+        .iter()
+        .for_each(|chunk| follower.chunk(chunk));
     follower
 }
 
@@ -69,8 +88,10 @@ fn tokens_that_arrive_together_share_an_event_but_updates_of_data_do_not() {
 
 #[test]
 fn transient_data_is_shown_and_not_kept() {
-    let mut follower =
-        after_burst(&[json!("a"), json!({ "type": "data", "name": "n", "data": 1, "transient": true })]);
+    let mut follower = after_burst(&[
+        json!("a"),
+        json!({ "type": "data", "name": "n", "data": 1, "transient": true }),
+    ]);
     assert_eq!(notes(&mut follower), ["text(a)", "data(1)"]);
     assert_eq!(describe(follower.output.parts()), "text(a)");
 }
@@ -80,7 +101,13 @@ fn a_restart_discards_what_follows_the_last_step() {
     let mut follower = after_burst(&[json!("a"), step(), json!("b"), Value::Null, json!("c")]);
     assert_eq!(
         notes(&mut follower),
-        ["text(a)", "step()", "text(b)", "keep text(a)step(), discard text(b)", "text(c)"]
+        [
+            "text(a)",
+            "step()",
+            "text(b)",
+            "keep text(a)step(), discard text(b)",
+            "text(c)"
+        ]
     );
 }
 
@@ -96,10 +123,20 @@ fn a_response_ends_at_a_wait_and_takes_no_more_chunks() {
 
 #[test]
 fn a_client_that_has_just_answered_is_not_asked_again_before_its_answer_arrives() {
-    let outputs = [wait(input()), answered("city", json!("Oslo")), wait(approval())];
-    let mut follower = Follower::new(Recorder, output_of(&outputs[..1], None), vec!["city".into()]);
+    let outputs = [
+        wait(input()),
+        answered("city", json!("Oslo")),
+        wait(approval()),
+    ];
+    let mut follower = Follower::new(
+        Recorder,
+        output_of(&outputs[..1], None),
+        vec!["city".into()],
+    );
     assert_eq!(notes(&mut follower), ["begin with 1 parts, all: false"]);
-    chunks_of(&outputs)[1..].iter().for_each(|chunk| follower.chunk(chunk));
+    chunks_of(&outputs)[1..]
+        .iter()
+        .for_each(|chunk| follower.chunk(chunk));
     assert_eq!(notes(&mut follower), ["answer()", "wait()", "wait for ok"]);
 }
 
@@ -116,8 +153,15 @@ fn a_tasks_output_is_shown_only_if_the_worker_streamed_no_text() {
 
 #[test]
 fn a_client_of_an_ended_task_gets_all_at_once_with_a_result_for_each_call() {
-    let mut follower = Follower::new(Recorder, output_of(&[call("c")], Some(&failed())), Vec::new());
-    assert_eq!(notes(&mut follower), ["begin with 2 parts, all: true", "end"]);
+    let mut follower = Follower::new(
+        Recorder,
+        output_of(&[call("c")], Some(&failed())),
+        Vec::new(),
+    );
+    assert_eq!(
+        notes(&mut follower),
+        ["begin with 2 parts, all: true", "end"]
+    );
     assert_eq!(follower.output.parts()[1].kind, PartKind::ToolResult);
     assert_eq!(follower.after(), None);
 }

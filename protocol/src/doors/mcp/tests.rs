@@ -14,7 +14,9 @@ use crate::tasks::record::questions::Respondent;
 /// Whether a schema is an object whose fields are strings or numbers.
 fn is_form(schema: &Json) -> bool {
     let is_flat = |field: &Value| field["type"] == "string" || field["type"] == "number";
-    value(schema)["properties"].as_object().is_some_and(|fields| fields.values().all(is_flat))
+    value(schema)["properties"]
+        .as_object()
+        .is_some_and(|fields| fields.values().all(is_flat))
 }
 
 fn result_of(outputs: &[Value], ending: Option<&Ending>) -> Value {
@@ -36,13 +38,24 @@ fn a_tools_name_has_only_safe_characters_and_at_most_64() {
 #[test]
 fn each_target_has_one_tool_of_its_own_in_any_order() {
     let long = "x".repeat(64);
-    let colliding = ["code.review", "code_review", "code review", "翻译", "总结"].map(str::to_owned);
-    let mut targets = [&colliding[..], &[format!("{long}a"), format!("{long}b")][..]].concat();
+    let colliding =
+        ["code.review", "code_review", "code review", "翻译", "总结"].map(str::to_owned);
+    let mut targets = [
+        &colliding[..],
+        &[format!("{long}a"), format!("{long}b")][..],
+    ]
+    .concat();
     let names = |targets: &[String]| -> Vec<String> {
-        tools(targets, &BTreeMap::new()).iter().map(|tool| tool.required("name").unwrap()).collect()
+        tools(targets, &BTreeMap::new())
+            .iter()
+            .map(|tool| tool.required("name").unwrap())
+            .collect()
     };
     let mut listed = names(&targets);
-    assert_eq!((listed.len(), listed[1].as_str()), (targets.len(), "code_review"));
+    assert_eq!(
+        (listed.len(), listed[1].as_str()),
+        (targets.len(), "code_review")
+    );
     for (name, target) in listed.iter().zip(&targets) {
         assert_eq!(&tool_name(name), name, "it is safe");
         assert_eq!(target_of(&targets, name), Some(target.as_str()));
@@ -56,19 +69,26 @@ fn each_target_has_one_tool_of_its_own_in_any_order() {
 #[test]
 fn a_tool_is_also_found_by_its_released_name() {
     let targets = ["code.review v2".to_owned()];
-    assert_eq!(target_of(&targets, "code.review_v2"), Some("code.review v2"));
+    assert_eq!(
+        target_of(&targets, "code.review_v2"),
+        Some("code.review v2")
+    );
     assert_eq!(target_of(&targets, "code.review.v2"), None);
 }
 
 #[test]
 fn other_arguments_reach_the_worker_as_data_and_empty_ones_count_as_absent() {
-    let arguments = Arguments::read(&parsed(json!({ "text": "hi", "task_id": "", "n": 1 }))).unwrap();
+    let arguments =
+        Arguments::read(&parsed(json!({ "text": "hi", "task_id": "", "n": 1 }))).unwrap();
     assert_eq!(arguments.task, None);
     assert_eq!(
         worker_input(&arguments.turn())["message"]["parts"],
         json!([text("hi"), { "type": "data", "name": "arguments", "data": { "n": 1 } }])
     );
-    assert_eq!(invalid_field(Arguments::read(&parsed(json!({ "conversation": 7 })))), "conversation");
+    assert_eq!(
+        invalid_field(Arguments::read(&parsed(json!({ "conversation": 7 })))),
+        "conversation"
+    );
 }
 
 #[test]
@@ -96,7 +116,10 @@ fn a_result_has_the_answers_text_and_each_file_in_its_own_form() {
 #[test]
 fn an_output_that_is_no_string_comes_as_its_json() {
     let ending = Ending::completed(Json::of(&json!({ "total": 3 })));
-    assert_eq!(result_of(&[], Some(&ending))["content"], json!([text(r#"{"total":3}"#)]));
+    assert_eq!(
+        result_of(&[], Some(&ending))["content"],
+        json!([text(r#"{"total":3}"#)])
+    );
 }
 
 #[test]
@@ -109,8 +132,9 @@ fn a_failed_task_is_an_error_without_its_partial_text() {
 
 #[test]
 fn the_result_of_an_open_task_says_how_to_go_on() {
-    let said =
-        |outputs: &[Value]| string(&result_of(outputs, None)["content"][0]["text"]).replace(TASK_ID, "T");
+    let said = |outputs: &[Value]| {
+        string(&result_of(outputs, None)["content"][0]["text"]).replace(TASK_ID, "T")
+    };
     assert_eq!(
         said(&[]),
         "The task is still running. Call this tool again with task_id \"T\" and no text to wait for it."
@@ -126,26 +150,45 @@ fn the_result_of_an_open_task_says_how_to_go_on() {
 fn an_approval_without_a_prompt_is_an_elicitation_that_names_its_call() {
     let asking = task_asking(json!([approval()]));
     assert!(needs_output(&asking));
-    let shown = value(task(&asking, &output_of(&[call("c")], None), Respondent::Client, is_form));
+    let shown = value(task(
+        &asking,
+        &output_of(&[call("c")], None),
+        Respondent::Client,
+        is_form,
+    ));
     let params = json!({
         "mode": "form",
         "message": r#"Do you approve? pay({"eur":10})"#,
         "requestedSchema": { "type": "object", "properties": {} },
     });
     assert_eq!(shown["status"], "input_required");
-    assert_eq!(shown["inputRequests"], json!({ "ok": { "method": "elicitation/create", "params": params } }));
+    assert_eq!(
+        shown["inputRequests"],
+        json!({ "ok": { "method": "elicitation/create", "params": params } })
+    );
 }
 
 #[test]
 fn a_flat_schema_asks_for_its_fields_and_any_other_for_the_field_answer() {
     let requested = |schema: &Value| {
         let asking = task_asking(json!([with_schema(schema.clone())]));
-        let shown = value(task(&asking, &Output::default(), Respondent::Client, is_form));
+        let shown = value(task(
+            &asking,
+            &Output::default(),
+            Respondent::Client,
+            is_form,
+        ));
         shown["inputRequests"]["q"]["params"]["requestedSchema"]["properties"].clone()
     };
     let fields = json!({ "city": { "type": "string" } });
-    assert_eq!(requested(&json!({ "type": "object", "properties": fields })), fields);
-    assert_eq!(requested(&json!({ "type": "number" })), json!({ "answer": { "type": "number" } }));
+    assert_eq!(
+        requested(&json!({ "type": "object", "properties": fields })),
+        fields
+    );
+    assert_eq!(
+        requested(&json!({ "type": "number" })),
+        json!({ "answer": { "type": "number" } })
+    );
     assert_eq!(
         requested(&json!({ "type": "array" })),
         json!({ "answer": { "type": "string", "description": r#"JSON that fits {"type":"array"}"# } })
@@ -164,9 +207,18 @@ fn a_question_for_the_owner_is_not_put_to_an_end_user() {
 #[test]
 fn a_task_has_the_status_failed_only_if_its_tries_or_its_time_ran_out() {
     let mut ended = task_asking(json!([]));
-    let shown =
-        |ended: &_, ending| value(task(ended, &output_of(&[], Some(&ending)), Respondent::Client, is_form));
-    assert_eq!(shown(&ended, Ending::cancelled(None))["status"], "cancelled");
+    let shown = |ended: &_, ending| {
+        value(task(
+            ended,
+            &output_of(&[], Some(&ending)),
+            Respondent::Client,
+            is_form,
+        ))
+    };
+    assert_eq!(
+        shown(&ended, Ending::cancelled(None))["status"],
+        "cancelled"
+    );
     assert_eq!(shown(&ended, failed())["status"], "completed");
     assert_eq!(shown(&ended, failed())["result"]["isError"], true);
     ended.queue.as_mut().unwrap().is_dead_letter = true;
@@ -179,21 +231,46 @@ fn a_task_has_the_status_failed_only_if_its_tries_or_its_time_ran_out() {
 
 #[test]
 fn an_elicitations_result_becomes_the_answer() {
-    let flat = with_schema(json!({ "type": "object", "properties": { "n": { "type": "number" } } }));
+    let flat =
+        with_schema(json!({ "type": "object", "properties": { "n": { "type": "number" } } }));
     let list = with_schema(json!({ "type": "array" }));
     for (question, action, content, field, expected) in [
         (approval(), "accept", json!({}), "value", json!(true)),
         (approval(), "decline", json!({}), "value", json!(false)),
-        (input(), "accept", json!({ "answer": "Oslo" }), "value", json!("Oslo")),
+        (
+            input(),
+            "accept",
+            json!({ "answer": "Oslo" }),
+            "value",
+            json!("Oslo"),
+        ),
         (input(), "cancel", json!({}), "error", json!("cancel")),
-        (flat, "accept", json!({ "n": 1 }), "value", json!({ "n": 1 })),
-        (list, "accept", json!({ "answer": "[1]" }), "value", json!([1])),
+        (
+            flat,
+            "accept",
+            json!({ "n": 1 }),
+            "value",
+            json!({ "n": 1 }),
+        ),
+        (
+            list,
+            "accept",
+            json!({ "answer": "[1]" }),
+            "value",
+            json!([1]),
+        ),
     ] {
         let response = parsed(json!({ "action": action, "content": content }));
         let answer = elicited(&parsed(&question), &response, is_form).unwrap();
-        assert_eq!(answer_fields(&answer), json!({ "question": question["id"], field: expected }));
+        assert_eq!(
+            answer_fields(&answer),
+            json!({ "question": question["id"], field: expected })
+        );
     }
-    assert_eq!(invalid_field(elicited(&parsed(approval()), &parsed(json!({})), is_form)), "action");
+    assert_eq!(
+        invalid_field(elicited(&parsed(approval()), &parsed(json!({})), is_form)),
+        "action"
+    );
 }
 
 /// The tool's schema for this input's, and what a worker gets of these arguments.
@@ -201,21 +278,33 @@ fn typed(schema: &Value, sent: Value) -> (Value, Value) {
     let schema = Json::of(schema);
     let tool = value(&tools(&["t".into()], &BTreeMap::from([("t", schema.clone())]))[0]);
     let input = worker_input(&typed_turn(&parsed(sent), &schema));
-    (tool["inputSchema"].clone(), input["message"]["parts"][0]["data"].clone())
+    (
+        tool["inputSchema"].clone(),
+        input["message"]["parts"][0]["data"].clone(),
+    )
 }
 
 #[test]
 fn a_typed_inputs_fields_are_the_tools_arguments() {
-    let fields = json!({ "order": { "type": "integer" }, "text": { "type": "string", "minLength": 1 } });
+    let fields =
+        json!({ "order": { "type": "integer" }, "text": { "type": "string", "minLength": 1 } });
     let schema = json!({ "type": "object", "properties": fields, "required": ["order"] });
-    let (listed, input) =
-        typed(&schema, json!({ "order": 7, "text": "x", "conversation": "c", "note": null }));
-    assert_eq!((&listed["required"], &listed["properties"]["text"]), (&json!(["order"]), &fields["text"]));
+    let (listed, input) = typed(
+        &schema,
+        json!({ "order": 7, "text": "x", "conversation": "c", "note": null }),
+    );
+    assert_eq!(
+        (&listed["required"], &listed["properties"]["text"]),
+        (&json!(["order"]), &fields["text"])
+    );
     assert_eq!(listed["properties"]["task_id"]["type"], "string");
     assert_eq!(input, json!({ "order": 7, "text": "x", "note": null }));
 
     let schema = json!({ "type": "object", "properties": { "order": { "type": "integer" } } });
-    assert_eq!(typed(&schema, json!({ "order": 7, "text": "" })).1, json!({ "order": 7 }));
+    assert_eq!(
+        typed(&schema, json!({ "order": 7, "text": "" })).1,
+        json!({ "order": 7 })
+    );
 }
 
 #[test]
@@ -227,12 +316,27 @@ fn a_typed_tool_never_requires_the_text_that_would_answer_a_question() {
 
 #[test]
 fn an_input_that_is_no_object_or_has_the_doors_names_is_one_argument() {
-    let with = |name: &str| json!({ "type": "object", "properties": { name: { "type": "integer" } } });
-    for schema in [with("task_id"), with("conversation"), with("text"), json!({ "type": "array" })] {
+    let with =
+        |name: &str| json!({ "type": "object", "properties": { name: { "type": "integer" } } });
+    for schema in [
+        with("task_id"),
+        with("conversation"),
+        with("text"),
+        json!({ "type": "array" }),
+    ] {
         let (listed, input) = typed(&schema, json!({ "input": { "task_id": 7 } }));
-        assert_eq!((&listed["properties"]["input"], input), (&schema, json!({ "task_id": 7 })));
+        assert_eq!(
+            (&listed["properties"]["input"], input),
+            (&schema, json!({ "task_id": 7 }))
+        );
     }
-    let (listed, _) = typed(&json!({ "$defs": { "Tree": with("n") }, "$ref": "#/$defs/Tree" }), json!({}));
-    assert_eq!(listed["properties"]["input"], json!({ "$ref": "#/$defs/Tree" }));
+    let (listed, _) = typed(
+        &json!({ "$defs": { "Tree": with("n") }, "$ref": "#/$defs/Tree" }),
+        json!({}),
+    );
+    assert_eq!(
+        listed["properties"]["input"],
+        json!({ "$ref": "#/$defs/Tree" })
+    );
     assert_eq!(listed["$defs"]["Tree"], with("n"));
 }

@@ -31,7 +31,10 @@ impl TypedInput {
     /// The tool's schema, with those of the door's arguments that the input does not describe itself.
     pub fn schema_with(&self, of_door: Object) -> Object {
         if self.is_flat() {
-            let mut schema = self.0.clone().with("properties", &self.0.object("properties").or(of_door));
+            let mut schema = self
+                .0
+                .clone()
+                .with("properties", &self.0.object("properties").or(of_door));
             // Beside `task_id`, `text` answers a question. A client that only waits must be able to omit it.
             if let Ok(mut required) = schema.json("required").parse::<Vec<String>>() {
                 required.retain(|name| name != "text");

@@ -22,7 +22,11 @@ fn a_body_that_is_no_json_or_too_deep_is_malformed_and_other_json_is_invalid() {
         ("[]", ErrorCode::InvalidPayload),
         ("7", ErrorCode::InvalidPayload),
     ] {
-        assert_eq!(Object::read(body.as_bytes(), 3).unwrap_err().code, code, "{body}");
+        assert_eq!(
+            Object::read(body.as_bytes(), 3).unwrap_err().code,
+            code,
+            "{body}"
+        );
     }
     assert!(Object::read(br#"{"a":[[1]]}"#, 3).is_ok());
 }
@@ -31,7 +35,10 @@ fn a_body_that_is_no_json_or_too_deep_is_malformed_and_other_json_is_invalid() {
 fn null_counts_as_absent_and_is_written_only_on_request() {
     let object: Object = parsed(json!({ "a": null }));
     assert_eq!(object.optional::<String>("a"), Ok(None));
-    assert_eq!(object.required::<String>("a").unwrap_err().sentence(), "`a` is missing: expected a string");
+    assert_eq!(
+        object.required::<String>("a").unwrap_err().sentence(),
+        "`a` is missing: expected a string"
+    );
     let written = object! { "a": None::<u8>, "b": 1 }.with_nullable("c", None);
     assert_eq!(value(written), json!({ "b": 1, "c": null }));
 }
@@ -39,7 +46,10 @@ fn null_counts_as_absent_and_is_written_only_on_request() {
 #[test]
 fn a_field_of_another_type_is_refused_by_its_name() {
     let object: Object = parsed(json!({ "n": -1, "list": [7] }));
-    assert_eq!(object.optional::<usize>("n").unwrap_err().sentence(), "`n` must be a non-negative integer");
+    assert_eq!(
+        object.optional::<usize>("n").unwrap_err().sentence(),
+        "`n` must be a non-negative integer"
+    );
     assert_eq!(invalid_field(object.list("list")), "list");
 }
 

@@ -32,22 +32,36 @@ const DROPPED: &[&str] = &[
 pub fn exchange(claimed: &Claimed, model: &str) -> Exchange {
     let history = claimed.messages();
     let of_responses = settings::of_client(claimed);
-    let messages = instructed(messages::write(&history, claimed, false), of_responses.string("instructions"));
+    let messages = instructed(
+        messages::write(&history, claimed, false),
+        of_responses.string("instructions"),
+    );
     let body = object! { "model": model, "messages": messages, "stream": true, "stream_options": object! { "include_usage": true } };
-    let calls =
-        history.iter().flat_map(|message| &message.parts).filter(|part| part.kind == PartKind::ToolCall);
+    let calls = history
+        .iter()
+        .flat_map(|message| &message.parts)
+        .filter(|part| part.kind == PartKind::ToolCall);
     let decoder = ChunkDecoder {
         used_ids: calls.filter_map(|call| call.string("id")).collect(),
         ..ChunkDecoder::default()
     };
-    (body.or(chat_options(claimed)).or(settings::to_chat(&of_responses)), Box::new(decoder))
+    (
+        body.or(chat_options(claimed))
+            .or(settings::to_chat(&of_responses)),
+        Box::new(decoder),
+    )
 }
 
 /// Puts a Responses client's instructions in front. Chat templates take one system message.
 fn instructed(mut messages: Vec<Object>, instructions: Option<String>) -> Vec<Object> {
-    let Some(text) = instructions.filter(|text| !text.is_empty()) else { return messages };
+    let Some(text) = instructions.filter(|text| !text.is_empty()) else {
+        return messages;
+    };
     let system = object! { "role": "system", "content": text };
-    match messages.first_mut().filter(|first| first.text("role") == "system") {
+    match messages
+        .first_mut()
+        .filter(|first| first.text("role") == "system")
+    {
         Some(first) => *first = joined(&[system, first.clone()]),
         None => messages.insert(0, system),
     }
@@ -67,17 +81,27 @@ fn options(claimed: &Claimed) -> Object {
     }
     let mut tools = options.objects("tools");
     tools.retain(|tool| matches!(&*tool.kind(), "function" | "custom"));
-    options.without(&["tools"]).with("tools", &Some(tools).filter(|tools| !tools.is_empty()))
+    options
+        .without(&["tools"])
+        .with("tools", &Some(tools).filter(|tools| !tools.is_empty()))
 }
 
 pub(in crate::doors) fn refusal(text: &str) -> Part {
-    OPENAI.with_extra(Part::of_text(text.into()).with("id", REFUSAL), object! { "field": REFUSAL })
+    OPENAI.with_extra(
+        Part::of_text(text.into()).with("id", REFUSAL),
+        object! { "field": REFUSAL },
+    )
 }
 
 /// The tools of an AG-UI client, as a request's `tools`.
 fn page_tools(claimed: &Claimed) -> Object {
     let as_function = |tool: &Object| object! { "type": "function", "function": tool.only(&["name", "description", "parameters"]) };
-    let tools: Vec<Object> = claimed.options(AG_UI, &[]).objects("tools").iter().map(as_function).collect();
+    let tools: Vec<Object> = claimed
+        .options(AG_UI, &[])
+        .objects("tools")
+        .iter()
+        .map(as_function)
+        .collect();
     object! { "tools": Some(tools).filter(|tools| !tools.is_empty()) }
 }
 
@@ -103,8 +127,14 @@ struct ChunkDecoder {
 impl ChunkDecoder {
     fn choice(&mut self, choice: &Object, parts: &mut Vec<Part>) -> Result<(), Refusal> {
         // A server that cannot stream sends a whole message.
-        let delta: Object = choice.optional("delta")?.or(choice.optional("message")?).unwrap_or_default();
-        if let Some(field) = REASONING.into_iter().find(|field| !delta.text(field).is_empty()) {
+        let delta: Object = choice
+            .optional("delta")?
+            .or(choice.optional("message")?)
+            .unwrap_or_default();
+        if let Some(field) = REASONING
+            .into_iter()
+            .find(|field| !delta.text(field).is_empty())
+        {
             parts.push(OPENAI.with_extra(
                 Part::new(PartKind::Reasoning).with_text(delta.text(field)),
                 object! { "field": field },
@@ -112,11 +142,20 @@ impl ChunkDecoder {
         }
         let text = match delta.string("content") {
             Some(text) => text,
-            None => delta.list("content")?.iter().map(|item| item.text("text")).collect(),
+            None => delta
+                .list("content")?
+                .iter()
+                .map(|item| item.text("text"))
+                .collect(),
         };
         parts.extend((!text.is_empty()).then(|| Part::of_text(text)));
         let mut refused = delta.text(REFUSAL).into_owned();
-        refused.extend(delta.objects("content").iter().map(|item| item.text(REFUSAL)));
+        refused.extend(
+            delta
+                .objects("content")
+                .iter()
+                .map(|item| item.text(REFUSAL)),
+        );
         if !refused.is_empty() {
             self.has_refused = true;
             parts.push(refusal(&refused));
@@ -126,18 +165,36 @@ impl ChunkDecoder {
         }
         // OpenRouter and LiteLLM send generated images in this field.
         for image in delta.objects("images") {
-            self.others
-                .extend(image.object("image_url").string("url").map(|url| file_part(&url, None, None)));
+            self.others.extend(
+                image
+                    .object("image_url")
+                    .string("url")
+                    .map(|url| file_part(&url, None, None)),
+            );
         }
-        let unknown = delta.without(&["role", "content", "tool_calls", REFUSAL, REASONING[0], REASONING[1]]);
-        let unknown =
-            unknown.filter(|name| !matches!(unknown.json(name).as_str(), "[]" | "\"\"")).unless_empty();
+        let unknown = delta.without(&[
+            "role",
+            "content",
+            "tool_calls",
+            REFUSAL,
+            REASONING[0],
+            REASONING[1],
+        ]);
+        let unknown = unknown
+            .filter(|name| !matches!(unknown.json(name).as_str(), "[]" | "\"\""))
+            .unless_empty();
         self.others.extend(
-            choice.only(&["logprobs"]).with("delta", &unknown).unless_empty().map(|event| OPENAI.raw(&event)),
+            choice
+                .only(&["logprobs"])
+                .with("delta", &unknown)
+                .unless_empty()
+                .map(|event| OPENAI.raw(&event)),
         );
         self.summary.set(
             "finish_reason",
-            &choice.optional::<String>("finish_reason")?.filter(|reason| !reason.is_empty()),
+            &choice
+                .optional::<String>("finish_reason")?
+                .filter(|reason| !reason.is_empty()),
         );
         Ok(())
     }
@@ -146,19 +203,32 @@ impl ChunkDecoder {
         let index = delta.optional("index")?;
         let sent_id = delta.optional::<String>("id")?.filter(|id| !id.is_empty());
         let function: Object = delta.optional("function")?.unwrap_or_default();
-        let name = function.optional::<String>("name")?.filter(|name| !name.is_empty());
+        let name = function
+            .optional::<String>("name")?
+            .filter(|name| !name.is_empty());
         // Some servers give every call the index 0.
         let is_meant = |call: &Call| {
             call.index == index && (sent_id.is_none() || name.is_none() || call.sent_id == sent_id)
         };
-        let place = self.calls.iter().rposition(is_meant).unwrap_or(self.calls.len());
+        let place = self
+            .calls
+            .iter()
+            .rposition(is_meant)
+            .unwrap_or(self.calls.len());
         if place == self.calls.len() {
             let id = messages::unused_id(sent_id.clone(), &mut self.used_ids);
-            self.calls.push(Call { index, sent_id, id, arguments: String::new() });
+            self.calls.push(Call {
+                index,
+                sent_id,
+                id,
+                arguments: String::new(),
+            });
         }
         let arguments = function.get("arguments").map(as_text).unwrap_or_default();
         self.calls[place].arguments.push_str(&arguments);
-        let part = Part::new(PartKind::ToolCall).with("id", &self.calls[place].id).with_some("name", name);
+        let part = Part::new(PartKind::ToolCall)
+            .with("id", &self.calls[place].id)
+            .with_some("name", name);
         let part = part.with_text(arguments);
         Ok(OPENAI.with_extra(part, delta.without(&["index", "id", "type", "function"])))
     }
@@ -169,9 +239,16 @@ impl Decoder for ChunkDecoder {
         self.summary.update(event.only(&["usage"]));
         let choices = event.list("choices")?;
         // After `event: error`, some servers send the error without a field around it.
-        let bare = event.get("message").filter(|_| !event.has("choices") && !event.has("type"));
-        if let Some(error) = event.get("error").or_else(|| choices.first()?.get("error")).or(bare) {
-            let failure = Failure::of_model(&Object::of(Some(error)), Failure::reported(error).message);
+        let bare = event
+            .get("message")
+            .filter(|_| !event.has("choices") && !event.has("type"));
+        if let Some(error) = event
+            .get("error")
+            .or_else(|| choices.first()?.get("error"))
+            .or(bare)
+        {
+            let failure =
+                Failure::of_model(&Object::of(Some(error)), Failure::reported(error).message);
             return Ok(Some(Outcome::Failed(failure)));
         }
         if event.has("type") && !event.has("choices") && event.kind() != "ping" {
@@ -180,7 +257,10 @@ impl Decoder for ChunkDecoder {
                 "is missing from an event. Check that the URL points to an OpenAI Chat Completions API, or change `--protocol`",
             ));
         }
-        choices.first().map(|choice| self.choice(choice, parts)).transpose()?;
+        choices
+            .first()
+            .map(|choice| self.choice(choice, parts))
+            .transpose()?;
         Ok(None)
     }
 
@@ -212,16 +292,24 @@ impl Decoder for ChunkDecoder {
         if !self.calls.iter().all(|call| are_whole(&call.arguments)) {
             return Some(Outcome::Failed(Failure::cut_call()));
         }
-        parts.extend(
+        parts.extend(self.calls.iter().map(|call| {
+            Part::new(PartKind::ToolCall)
+                .with("id", &call.id)
+                .with("done", &true)
+        }));
+        Some(Outcome::Asking(
             self.calls
                 .iter()
-                .map(|call| Part::new(PartKind::ToolCall).with("id", &call.id).with("done", &true)),
-        );
-        Some(Outcome::Asking(self.calls.iter().map(|call| tool_question(&call.id)).collect()))
+                .map(|call| tool_question(&call.id))
+                .collect(),
+        ))
     }
 
     fn take_usage(&mut self) -> Option<Part> {
-        std::mem::take(&mut self.summary).only(&["usage"]).unless_empty().map(|event| OPENAI.raw(&event))
+        std::mem::take(&mut self.summary)
+            .only(&["usage"])
+            .unless_empty()
+            .map(|event| OPENAI.raw(&event))
     }
 }
 

@@ -22,7 +22,11 @@ impl Joined {
     pub fn add(&mut self, delta: &Object) {
         for (name, value) in delta.fields() {
             match value.as_bytes().first() {
-                Some(b'"') => self.strings.entry(name.into()).or_default().push_str(&delta.text(name)),
+                Some(b'"') => self
+                    .strings
+                    .entry(name.into())
+                    .or_default()
+                    .push_str(&delta.text(name)),
                 Some(b'[') => self
                     .lists
                     .entry(name.into())
@@ -34,7 +38,9 @@ impl Joined {
     }
 
     pub fn into_object(mut self) -> Object {
-        self.strings.iter().for_each(|(name, text)| self.others.set(name, text));
+        self.strings
+            .iter()
+            .for_each(|(name, text)| self.others.set(name, text));
         for (name, mut list) in self.lists {
             if BLOCKS.contains(&name.as_str()) {
                 list = list.chunk_by(is_continued_by).map(whole_block).collect();

@@ -52,8 +52,11 @@ struct Token<'a> {
 impl CompletionEncoder {
     #[must_use]
     pub fn new(request: &Request, task: TaskId, after_seq: u64, now: Timestamp) -> Self {
-        let id =
-            if after_seq == 0 { format!("chatcmpl-{task}") } else { format!("chatcmpl-{task}-{after_seq}") };
+        let id = if after_seq == 0 {
+            format!("chatcmpl-{task}")
+        } else {
+            format!("chatcmpl-{task}-{after_seq}")
+        };
         let head = object! { "id": id, "object": "chat.completion.chunk", "created": now.unix_ms() / 1_000, "model": request.model };
         let wants_usage = request.wants_usage || !request.is_streamed;
         Self {
@@ -69,18 +72,22 @@ impl CompletionEncoder {
     }
 
     fn chunk(&self, choice: Object) -> Object {
-        let usual = object! { "index": 0, "delta": Object::default() }.with_nullable("finish_reason", None);
+        let usual =
+            object! { "index": 0, "delta": Object::default() }.with_nullable("finish_reason", None);
         self.head.clone().with("choices", &[choice.or(usual)])
     }
 
     fn token(&mut self, field: &str, text: &str, events: &mut Vec<Object>) {
         if !text.is_empty() {
             self.has_content |= field == "content";
-            events.push(
-                self.head
-                    .clone()
-                    .with("choices", &[Token { index: 0, delta: [(field, text)].into(), finish_reason: () }]),
-            );
+            events.push(self.head.clone().with(
+                "choices",
+                &[Token {
+                    index: 0,
+                    delta: [(field, text)].into(),
+                    finish_reason: (),
+                }],
+            ));
         }
     }
 
@@ -97,20 +104,28 @@ impl CompletionEncoder {
             }
             had.push_str(delta);
         }
-        self.token(if is_refusal(part) { REFUSAL } else { "content" }, delta, events);
+        self.token(
+            if is_refusal(part) { REFUSAL } else { "content" },
+            delta,
+            events,
+        );
     }
 
     /// The reply's citations from other protocols. They share one chunk, because clients keep only the last list.
     fn annotations(&self, parts: &[Part]) -> Vec<Object> {
         let mut annotations = Vec::new();
         let (mut text_start, mut text_end) = (0, 0);
-        for part in parts.iter().filter(|part| seq_of(part) > self.after_seq && part.is_own()) {
+        for part in parts
+            .iter()
+            .filter(|part| seq_of(part) > self.after_seq && part.is_own())
+        {
             if part.is_answer_text() && !is_refusal(part) {
                 text_start = text_end;
                 text_end += part.text().chars().count();
             } else if OPENAI.event(part).is_none() {
-                for citation in
-                    citations_in(part).into_iter().filter(|citation| citation.kind() == URL_CITATION)
+                for citation in citations_in(part)
+                    .into_iter()
+                    .filter(|citation| citation.kind() == URL_CITATION)
                 {
                     let fields = shifted(citation, text_start).without(&["type"]);
                     annotations.push(object! { "type": URL_CITATION, "url_citation": fields });
@@ -127,7 +142,12 @@ impl CompletionEncoder {
         }
         events.push(self.chunk(object! { "finish_reason": reason }));
         if self.wants_usage && self.summary.has("usage") {
-            events.push(self.head.clone().with("choices", &[(); 0]).or(self.summary.only(&["usage"])));
+            events.push(
+                self.head
+                    .clone()
+                    .with("choices", &[(); 0])
+                    .or(self.summary.only(&["usage"])),
+            );
         }
     }
 
@@ -149,15 +169,21 @@ impl CompletionEncoder {
             }
         }
         let message = message.into_object();
-        let calls: Vec<Object> =
-            message.objects("tool_calls").iter().map(|call| call.without(&["index"])).collect();
-        let without_text =
-            Object::default().with_nullable("content", calls.is_empty().then(|| Json::of("")).as_ref());
-        let message =
-            message.with("tool_calls", &Some(calls).filter(|calls| !calls.is_empty())).or(without_text);
+        let calls: Vec<Object> = message
+            .objects("tool_calls")
+            .iter()
+            .map(|call| call.without(&["index"]))
+            .collect();
+        let without_text = Object::default()
+            .with_nullable("content", calls.is_empty().then(|| Json::of("")).as_ref());
+        let message = message
+            .with("tool_calls", &Some(calls).filter(|calls| !calls.is_empty()))
+            .or(without_text);
         Ok(completion.with(
             "choices",
-            &[choice.with("message", &message).with("logprobs", &logprobs.into_object().unless_empty())],
+            &[choice
+                .with("message", &message)
+                .with("logprobs", &logprobs.into_object().unless_empty())],
         ))
     }
 }
@@ -168,12 +194,16 @@ impl Encoder for CompletionEncoder {
     /// A relayed model server states the usage of each reply. For other workers, the last reply has the task's meters.
     fn needs_usage(&self, parts: &[Part]) -> bool {
         self.wants_usage
-            && !parts.iter().any(|part| OPENAI.event(part).is_some_and(|event| event.has("usage")))
+            && !parts
+                .iter()
+                .any(|part| OPENAI.event(part).is_some_and(|event| event.has("usage")))
     }
 
     fn set_usage(&mut self, _: &Task, usage: &Amounts) {
-        self.summary
-            .set("usage", &Tokens::of_meters(usage).map(|tokens| chat_usage(&tokens.responses_usage())));
+        self.summary.set(
+            "usage",
+            &Tokens::of_meters(usage).map(|tokens| chat_usage(&tokens.responses_usage())),
+        );
     }
 
     fn begin(&mut self, parts: &[Part], _: bool, events: &mut Vec<Object>) {
@@ -192,15 +222,28 @@ impl Encoder for CompletionEncoder {
             PartKind::Reasoning => {
                 let delta = delta();
                 let is_renamed = OPENAI.extra(part).text("field") == "reasoning";
-                self.token(if is_renamed { "reasoning" } else { "reasoning_content" }, delta, events);
+                self.token(
+                    if is_renamed {
+                        "reasoning"
+                    } else {
+                        "reasoning_content"
+                    },
+                    delta,
+                    events,
+                );
             }
-            PartKind::Data if !self.has_content && part.string("name").as_deref() == Some("output") => {
+            PartKind::Data
+                if !self.has_content && part.string("name").as_deref() == Some("output") =>
+            {
                 self.token("content", &text_or_data(part).unwrap_or_default(), events);
             }
             PartKind::Raw => {
                 let event = OPENAI.event(part).unwrap_or_default();
                 self.summary.update(event.only(&["finish_reason", "usage"]));
-                let delta = event.object("delta").without(&["role", "content", "tool_calls"]).unless_empty();
+                let delta = event
+                    .object("delta")
+                    .without(&["role", "content", "tool_calls"])
+                    .unless_empty();
                 events.extend(
                     event
                         .only(&["logprobs"])
@@ -214,7 +257,10 @@ impl Encoder for CompletionEncoder {
     }
 
     fn restart(&mut self, _: &[Part], discarded: &[Part], events: &mut Vec<Object>) -> Flow {
-        if !discarded.iter().any(|part| part.is_answer_text() && self.sent.contains_key(&seq_of(part))) {
+        if !discarded
+            .iter()
+            .any(|part| part.is_answer_text() && self.sent.contains_key(&seq_of(part)))
+        {
             return Flow::Continue;
         }
         let message = "the worker stopped partway through its answer, and this protocol \
@@ -228,20 +274,40 @@ impl Encoder for CompletionEncoder {
     fn wait(&mut self, parts: &[Part], open: &[Question], events: &mut Vec<Object>) -> Flow {
         let open_ids: HashSet<&str> = open.iter().map(|question| &*question.id).collect();
         let mut calls = Vec::new();
-        for asked in asked_calls(parts).iter().filter(|asked| open_ids.contains(&*asked.question)) {
-            calls.push(write_call(asked.call, &call_id(self.task, asked.index)).with("index", &calls.len()));
+        for asked in asked_calls(parts)
+            .iter()
+            .filter(|asked| open_ids.contains(&*asked.question))
+        {
+            calls.push(
+                write_call(asked.call, &call_id(self.task, asked.index))
+                    .with("index", &calls.len()),
+            );
         }
         events.extend(
-            calls.iter().map(|call| self.chunk(object! { "delta": object! { "tool_calls": [call] } })),
+            calls
+                .iter()
+                .map(|call| self.chunk(object! { "delta": object! { "tool_calls": [call] } })),
         );
         if calls.is_empty() {
             self.token(
                 "content",
-                &format!("{}{}", if self.has_content { "\n\n" } else { "" }, prompts(open, parts)),
+                &format!(
+                    "{}{}",
+                    if self.has_content { "\n\n" } else { "" },
+                    prompts(open, parts)
+                ),
                 events,
             );
         }
-        self.finish(if calls.is_empty() { "stop" } else { "tool_calls" }, parts, events);
+        self.finish(
+            if calls.is_empty() {
+                "stop"
+            } else {
+                "tool_calls"
+            },
+            parts,
+            events,
+        );
         Flow::End
     }
 
@@ -249,7 +315,10 @@ impl Encoder for CompletionEncoder {
         if ending.status == TaskStatus::Completed {
             let usual = EarlyEnd::of_parts(parts).map_or("stop", EarlyEnd::finish_reason);
             return self.finish(
-                self.summary.string("finish_reason").as_deref().unwrap_or(usual),
+                self.summary
+                    .string("finish_reason")
+                    .as_deref()
+                    .unwrap_or(usual),
                 parts,
                 events,
             );

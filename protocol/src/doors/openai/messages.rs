@@ -7,7 +7,9 @@ use super::{IN_CONTEXT, OPENAI, REFUSAL};
 use crate::base::error_code::Refusal;
 use crate::base::json::Json;
 use crate::doors::extra::except;
-use crate::doors::history::{Message, call_part, file_part, inline_type, text_or_data, whole_arguments};
+use crate::doors::history::{
+    Message, call_part, file_part, inline_type, text_or_data, whole_arguments,
+};
 use crate::doors::object::{Object, object};
 use crate::doors::questions::{ClientCalls, Denials};
 use crate::doors::relay::Claimed;
@@ -17,44 +19,88 @@ use crate::doors::responses::phase_of;
 use crate::streams::part::{Part, PartKind};
 
 /// The types of the `raw` items that a user's content may have. Gateways pass any type on, even a forged `tool_result`.
-const MEDIA: &[&str] = &["file", "input_audio", "input_video", "audio_url", "video_url"];
+const MEDIA: &[&str] = &[
+    "file",
+    "input_audio",
+    "input_video",
+    "audio_url",
+    "video_url",
+];
 const IMAGES: &[&str] = &["image/png", "image/jpeg", "image/gif", "image/webp"];
 /// What the names of the fields contain in which servers send reasoning and signatures that they need back.
-const OF_REASONING: &[&str] =
-    &["reasoning", "thinking", "thought", "signature", "encrypted", "extra_content", "provider_specific"];
+const OF_REASONING: &[&str] = &[
+    "reasoning",
+    "thinking",
+    "thought",
+    "signature",
+    "encrypted",
+    "extra_content",
+    "provider_specific",
+];
 const CALL_ID_CHARS_MAX: usize = 40;
 
 pub(super) fn read(sent: &Object) -> Result<Message, Refusal> {
     let role: String = sent.required("role")?;
     let mut parts = match sent.string("content") {
         Some(text) => vec![Part::of_text(text)],
-        None => sent.list("content")?.iter().map(read_item).collect::<Result<_, _>>()?,
+        None => sent
+            .list("content")?
+            .iter()
+            .map(read_item)
+            .collect::<Result<_, _>>()?,
     };
     if role == "assistant" {
         parts.extend(sent.string(REFUSAL).map(Part::of_text));
     }
     if role == "tool" {
-        let result = Part::new(PartKind::ToolResult).with("call", &sent.required::<String>("tool_call_id")?);
+        let result =
+            Part::new(PartKind::ToolResult).with("call", &sent.required::<String>("tool_call_id")?);
         parts = vec![result.with("output", &parts.iter().map(Part::text).collect::<String>())];
     }
-    for call in sent.list("tool_calls")?.iter().filter(|_| role == "assistant") {
-        parts.push(OPENAI.with_extra(call_part(call), call.without(&["id", "type", "function", "index"])));
+    for call in sent
+        .list("tool_calls")?
+        .iter()
+        .filter(|_| role == "assistant")
+    {
+        parts.push(OPENAI.with_extra(
+            call_part(call),
+            call.without(&["id", "type", "function", "index"]),
+        ));
     }
-    let extra =
-        OPENAI.wrap(sent.without(&["role", "content", "tool_calls", "tool_call_id", REFUSAL, IN_CONTEXT]));
-    Ok(Message { role, parts, extra, ..Message::default() })
+    let extra = OPENAI.wrap(sent.without(&[
+        "role",
+        "content",
+        "tool_calls",
+        "tool_call_id",
+        REFUSAL,
+        IN_CONTEXT,
+    ]));
+    Ok(Message {
+        role,
+        parts,
+        extra,
+        ..Message::default()
+    })
 }
 
 fn read_item(item: &Object) -> Result<Part, Refusal> {
     let file = item.object("file");
     Ok(match item.required::<String>("type")?.as_str() {
-        "text" => OPENAI.with_extra(Part::of_text(item.required("text")?), item.without(&["text"])),
+        "text" => OPENAI.with_extra(
+            Part::of_text(item.required("text")?),
+            item.without(&["text"]),
+        ),
         REFUSAL => Part::of_text(item.required(REFUSAL)?),
         "image_url" => {
             let image = item.object("image_url");
-            let url = item.string("image_url").map_or_else(|| image.required::<String>("url"), Ok)?;
+            let url = item
+                .string("image_url")
+                .map_or_else(|| image.required::<String>("url"), Ok)?;
             let media_type = inline_type(&url).unwrap_or_else(|| "image/*".into());
-            OPENAI.with_extra(file_part(&url, Some(media_type), None), image.without(&["url"]))
+            OPENAI.with_extra(
+                file_part(&url, Some(media_type), None),
+                image.without(&["url"]),
+            )
         }
         "file" if inline_type(&file.text("file_data")).is_some() => {
             file_part(&file.text("file_data"), None, file.string("filename"))
@@ -78,8 +124,13 @@ fn write_file(part: &Part, is_as_sent: bool) -> Option<Object> {
     let is_image = IMAGES.contains(&media_type);
     match (media_type, file.base64()) {
         (_, Some(content)) if is_image => Some(image(&inline(content))),
-        (_, None) if (is_image || media_type == "image/*") && file.is_on_web() => Some(image(&file.url)),
-        (PDF, Some(content)) => Some(document(&inline(content), file.name.as_deref().or(Some("file.pdf")))),
+        (_, None) if (is_image || media_type == "image/*") && file.is_on_web() => {
+            Some(image(&file.url))
+        }
+        (PDF, Some(content)) => Some(document(
+            &inline(content),
+            file.name.as_deref().or(Some("file.pdf")),
+        )),
         ("audio/wav" | "audio/wave" | "audio/x-wav", Some(content)) => Some(audio(content, "wav")),
         ("audio/mpeg" | "audio/mp3", Some(content)) => Some(audio(content, "mp3")),
         _ if !is_as_sent || file.text().is_some() => None,
@@ -91,7 +142,9 @@ fn write_file(part: &Part, is_as_sent: bool) -> Option<Object> {
 fn write_item(part: &Part, is_as_sent: bool) -> Option<Object> {
     match part.kind {
         PartKind::Raw => {
-            let item = OPENAI.event(part).filter(|item| MEDIA.contains(&&*item.kind()))?;
+            let item = OPENAI
+                .event(part)
+                .filter(|item| MEDIA.contains(&&*item.kind()))?;
             Some(item.only(&["type", &item.kind()]))
         }
         PartKind::File => write_file(part, is_as_sent).or_else(|| {
@@ -109,13 +162,26 @@ fn write_item(part: &Part, is_as_sent: bool) -> Option<Object> {
 fn write_sent(message: &Message, claimed: &Claimed) -> Object {
     // A task outside a conversation has its files from a caller of this protocol, and no later turn that they could spoil.
     let is_as_sent = !claimed.is_of_end_user && claimed.thread == claimed.turn.id.to_string();
-    let items: Vec<Object> = message.parts.iter().filter_map(|part| write_item(part, is_as_sent)).collect();
+    let items: Vec<Object> = message
+        .parts
+        .iter()
+        .filter_map(|part| write_item(part, is_as_sent))
+        .collect();
     let is_plain = items.iter().all(|item| item.kind() == "text")
-        && message.parts.iter().all(|part| OPENAI.extra(part).is_empty());
+        && message
+            .parts
+            .iter()
+            .all(|part| OPENAI.extra(part).is_empty());
     let content = if items.is_empty() {
         Json::of(if message.is_system() { "" } else { NO_MESSAGE })
     } else if is_plain {
-        Json::of(&items.iter().map(|item| item.text("text")).collect::<Vec<_>>().join("\n"))
+        Json::of(
+            &items
+                .iter()
+                .map(|item| item.text("text"))
+                .collect::<Vec<_>>()
+                .join("\n"),
+        )
     } else {
         Json::of(&items)
     };
@@ -131,7 +197,11 @@ fn write_sent(message: &Message, claimed: &Claimed) -> Object {
 }
 
 /// `history` is that of the claimed task. With `keeps_phases`, a reply's content is a list if its texts have a `phase`.
-pub(in crate::doors) fn write(history: &[Message], claimed: &Claimed, keeps_phases: bool) -> Vec<Object> {
+pub(in crate::doors) fn write(
+    history: &[Message],
+    claimed: &Claimed,
+    keeps_phases: bool,
+) -> Vec<Object> {
     let mut written = Vec::new();
     let mut call_ids = HashSet::new();
     for message in history {
@@ -143,7 +213,10 @@ pub(in crate::doors) fn write(history: &[Message], claimed: &Claimed, keeps_phas
         replies_in(&message.parts)
             .into_iter()
             .for_each(|reply| reply.write(keeps_phases, &mut call_ids, &mut answer));
-        answer.first_mut().into_iter().for_each(|first| first.update(message.extra(OPENAI)));
+        answer
+            .first_mut()
+            .into_iter()
+            .for_each(|first| first.update(message.extra(OPENAI)));
         written.append(&mut answer);
     }
     let belong_together = |message: &Object, next: &Object| {
@@ -151,13 +224,20 @@ pub(in crate::doors) fn write(history: &[Message], claimed: &Claimed, keeps_phas
         is_open && message.only(&["role", "name"]) == next.only(&["role", "name"])
     };
     let neighbours = written.chunk_by(belong_together).map(joined);
-    alternating(neighbours, |role, text, _| object! { "role": role, "content": text })
+    alternating(
+        neighbours,
+        |role, text, _| object! { "role": role, "content": text },
+    )
 }
 
 /// The wanted id if no other call has it, or else nine letters and digits, which is the only form that Mistral takes.
 pub(in crate::doors) fn unused_id(wanted: Option<String>, used: &mut HashSet<String>) -> String {
-    let mut candidates = wanted.into_iter().chain((used.len()..).map(|number| format!("call{number:05}")));
-    candidates.find(|id| used.insert(id.clone())).unwrap_or_default()
+    let mut candidates = wanted
+        .into_iter()
+        .chain((used.len()..).map(|number| format!("call{number:05}")));
+    candidates
+        .find(|id| used.insert(id.clone()))
+        .unwrap_or_default()
 }
 
 pub(super) fn write_call(call: &Part, id: &str) -> Object {
@@ -184,7 +264,9 @@ fn reasoning_in(part: &Part) -> Option<Object> {
         return Some(Object::default().with(&OPENAI.extra(part).string("field")?, part.text()));
     }
     let delta = OPENAI.event(part)?.object("delta");
-    delta.filter(|name| OF_REASONING.iter().any(|word| name.contains(word))).unless_empty()
+    delta
+        .filter(|name| OF_REASONING.iter().any(|word| name.contains(word)))
+        .unless_empty()
 }
 
 fn replies_in(parts: &[Part]) -> Vec<Reply<'_>> {
@@ -193,17 +275,26 @@ fn replies_in(parts: &[Part]) -> Vec<Reply<'_>> {
     let mut of_clients = ClientCalls::default();
     let mut denials = Denials::default();
     for part in parts.iter().filter(|part| part.is_own()) {
-        let is_output =
-            matches!(part.kind, PartKind::Text | PartKind::Reasoning | PartKind::ToolCall | PartKind::Data);
-        if reply.steering.is_some() || is_output && reply.calls.iter().any(|(_, result)| result.is_some()) {
+        let is_output = matches!(
+            part.kind,
+            PartKind::Text | PartKind::Reasoning | PartKind::ToolCall | PartKind::Data
+        );
+        if reply.steering.is_some()
+            || is_output && reply.calls.iter().any(|(_, result)| result.is_some())
+        {
             replies.push(std::mem::take(&mut reply));
         }
         denials.note(part);
         let answered = of_clients.result_in(part);
-        if let Some(result) =
-            answered.as_ref().or(Some(part)).filter(|part| part.kind == PartKind::ToolResult)
+        if let Some(result) = answered
+            .as_ref()
+            .or(Some(part))
+            .filter(|part| part.kind == PartKind::ToolResult)
         {
-            let mut calls = replies.iter_mut().chain([&mut reply]).flat_map(|reply| &mut reply.calls);
+            let mut calls = replies
+                .iter_mut()
+                .chain([&mut reply])
+                .flat_map(|reply| &mut reply.calls);
             calls
                 .rfind(|(call, _)| call.string("id") == result.string("call"))
                 .into_iter()
@@ -244,8 +335,11 @@ impl Reply<'_> {
         if whole.trim().is_empty() {
             None
         } else if keeps_phases && self.texts.iter().any(|(phase, _)| phase.is_some()) {
-            let items: Vec<Object> =
-                self.texts.iter().map(|(phase, text)| text_item(text).with("phase", phase)).collect();
+            let items: Vec<Object> = self
+                .texts
+                .iter()
+                .map(|(phase, text)| text_item(text).with("phase", phase))
+                .collect();
             Some(Json::of(&items))
         } else {
             Some(Json::of(&whole))
@@ -256,17 +350,26 @@ impl Reply<'_> {
         let answered = self.calls.iter().filter_map(|(call, result)| {
             let result = result.as_ref()?;
             let id = unused_id(call.string("id").filter(|id| is_valid_id(id)), call_ids);
-            Some((write_call(call, &id), object! { "role": "tool", "tool_call_id": id, "content": result }))
+            Some((
+                write_call(call, &id),
+                object! { "role": "tool", "tool_call_id": id, "content": result },
+            ))
         });
         let (calls, results): (Vec<_>, Vec<_>) = answered.unzip();
         let content = self.content(keeps_phases);
         let said = object! { "role": "assistant" }.with_nullable("content", content.as_ref());
         if !calls.is_empty() {
-            messages.push(said.with("tool_calls", &calls).or(self.reasoning.into_object()));
+            messages.push(
+                said.with("tool_calls", &calls)
+                    .or(self.reasoning.into_object()),
+            );
         } else if content.is_some() {
             messages.push(said);
         }
         messages.extend(results);
-        messages.extend(self.steering.map(|text| object! { "role": "user", "content": text }));
+        messages.extend(
+            self.steering
+                .map(|text| object! { "role": "user", "content": text }),
+        );
     }
 }

@@ -50,7 +50,9 @@ pub(super) fn error(kind: &str, code: &str, message: &str, field: Option<&str>) 
 /// is about the worker's settings, which the client cannot correct.
 #[must_use]
 pub fn is_rejection(ending: &Ending) -> bool {
-    let status = Object::of(Some(&ending.document)).object("details").json("provider_status");
+    let status = Object::of(Some(&ending.document))
+        .object("details")
+        .json("provider_status");
     matches!(status.as_str(), "400" | "413" | "422")
 }
 
@@ -59,7 +61,10 @@ pub fn is_rejection(ending: &Ending) -> bool {
 pub fn rejection(ending: &Ending) -> Object {
     let (kind, message) = failure(ending);
     let details = Object::of(Some(&ending.document)).object("details");
-    let (code, param) = (details.string("code").unwrap_or(kind), details.string("param"));
+    let (code, param) = (
+        details.string("code").unwrap_or(kind),
+        details.string("param"),
+    );
     error("invalid_request_error", &code, &message, param.as_deref())
 }
 
@@ -78,7 +83,15 @@ pub fn refused(refusal: &Refusal) -> (u16, Object) {
         ErrorCode::RouteNotFound => NO_SUCH_ROUTE,
         _ => refusal.sentence(),
     };
-    (status, error(kind, refusal.code.reason(), message, refusal.field.as_deref()))
+    (
+        status,
+        error(
+            kind,
+            refusal.code.reason(),
+            message,
+            refusal.field.as_deref(),
+        ),
+    )
 }
 
 #[must_use]

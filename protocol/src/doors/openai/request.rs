@@ -38,7 +38,10 @@ impl Request {
             return Err(invalid("messages", "must have at least one message"));
         }
         if body.optional::<usize>("n")?.is_some_and(|count| count != 1) {
-            return Err(invalid("n", "must be 1, because a task produces only one answer"));
+            return Err(invalid(
+                "n",
+                "must be 1, because a task produces only one answer",
+            ));
         }
         Ok(Self {
             model,
@@ -51,7 +54,9 @@ impl Request {
 
     fn last_results(&self) -> impl Iterator<Item = &Part> {
         let parts = self.messages.iter().flat_map(|message| &message.parts);
-        parts.rev().take_while(|part| part.kind == PartKind::ToolResult)
+        parts
+            .rev()
+            .take_while(|part| part.kind == PartKind::ToolResult)
     }
 
     /// The task whose calls the last messages answer.
@@ -63,18 +68,30 @@ impl Request {
     /// Whether the request has another model than the task, or other messages than the task has had and written.
     #[must_use]
     pub fn departs_from(&self, task: &Task, parts: &[Part], is_trusted: bool) -> bool {
-        let TurnInput { context, message, .. } = TurnInput::of_task(task);
-        let mut had: Vec<Message> = context.and_then(|context| context.parse().ok()).unwrap_or_default();
+        let TurnInput {
+            context, message, ..
+        } = TurnInput::of_task(task);
+        let mut had: Vec<Message> = context
+            .and_then(|context| context.parse().ok())
+            .unwrap_or_default();
         let message = message.and_then(|message| message.parse::<Message>().ok());
         let extra = Object::of(message.as_ref().and_then(|message| message.extra.as_ref()));
         let message = message.filter(|message| !is_copy(message));
-        had.extend(message.map(|message| Message { role: "user".into(), ..message }));
+        had.extend(message.map(|message| Message {
+            role: "user".into(),
+            ..message
+        }));
         let length = if is_trusted {
             had.len()
         } else {
-            self.messages.iter().rposition(|message| message.role == "user").map_or(0, |place| place + 1)
+            self.messages
+                .iter()
+                .rposition(|message| message.role == "user")
+                .map_or(0, |place| place + 1)
         };
-        let Some((first, rounds)) = self.messages.split_at_checked(length) else { return true };
+        let Some((first, rounds)) = self.messages.split_at_checked(length) else {
+            return true;
+        };
         let begins_alike = match extra.object(SENT).string("digest") {
             Some(digest) => digest == digest_of(first, is_trusted),
             None => substance(first, is_trusted) == substance(&had, is_trusted),
@@ -87,12 +104,19 @@ impl Request {
     /// The request's results as answers, and the seq of the last wait that they answer. The reply goes on after that seq.
     #[must_use]
     pub fn answers(&self, task: TaskId, parts: &[Part]) -> (Vec<Answer>, u64) {
-        let results: HashMap<_, _> =
-            self.last_results().filter_map(|result| Some((read_call_id(result)?, result))).collect();
-        let asked =
-            parts.iter().flat_map(|part| asked_in(part).into_iter().map(|question| (question, seq_of(part))));
+        let results: HashMap<_, _> = self
+            .last_results()
+            .filter_map(|result| Some((read_call_id(result)?, result)))
+            .collect();
+        let asked = parts.iter().flat_map(|part| {
+            asked_in(part)
+                .into_iter()
+                .map(|question| (question, seq_of(part)))
+        });
         let given = asked.enumerate().filter_map(|(index, (question, seq))| {
-            let result = results.get(&(task, index)).filter(|_| question.kind == QuestionKind::Tool)?;
+            let result = results
+                .get(&(task, index))
+                .filter(|_| question.kind == QuestionKind::Tool)?;
             Some((answer(&question, &result_text(result)), seq))
         });
         let (answers, seqs): (Vec<_>, Vec<_>) = given.unzip();
@@ -103,9 +127,16 @@ impl Request {
     pub fn task(&self, is_trusted: bool) -> Result<TurnRequest, Refusal> {
         let refused = || invalid("messages", ENDS_WRONGLY);
         let (mut message, context) = turn_of(&self.messages, is_trusted).ok_or_else(refused)?;
-        if self.messages.iter().flat_map(|message| &message.parts).any(|part| part.kind == PartKind::File) {
+        if self
+            .messages
+            .iter()
+            .flat_map(|message| &message.parts)
+            .any(|part| part.kind == PartKind::File)
+        {
             let sent = object! { "digest": digest_of(&self.messages, is_trusted) };
-            message.extra = Some(Json::of(&Object::of(message.extra.as_ref()).with(SENT, &sent)));
+            message.extra = Some(Json::of(
+                &Object::of(message.extra.as_ref()).with(SENT, &sent),
+            ));
         }
         Ok(message.turn(OPENAI.wrap(self.options.clone()), context))
     }
@@ -119,15 +150,33 @@ pub(in crate::doors) fn is_target_of(model: &str, task: &Task) -> bool {
 }
 
 /// A new task's message and context. An end user's context is not trusted, so their messages have to end with their own.
-pub(in crate::doors) fn turn_of(messages: &[Message], is_trusted: bool) -> Option<(Message, &[Message])> {
+pub(in crate::doors) fn turn_of(
+    messages: &[Message],
+    is_trusted: bool,
+) -> Option<(Message, &[Message])> {
     let (last, earlier) = messages.split_last()?;
     if last.role == "user" {
         return Some((last.clone(), earlier));
     }
-    let text = last.parts.last().map(|part| part.text.clone().unwrap_or_else(|| result_text(part)));
-    let parts = vec![Part::of_text(text.filter(|text| !text.is_empty()).unwrap_or_else(|| " ".into()))];
+    let text = last
+        .parts
+        .last()
+        .map(|part| part.text.clone().unwrap_or_else(|| result_text(part)));
+    let parts = vec![Part::of_text(
+        text.filter(|text| !text.is_empty())
+            .unwrap_or_else(|| " ".into()),
+    )];
     let extra = OPENAI.wrap(object! {}.with(IN_CONTEXT, &true));
-    is_trusted.then(|| (Message { parts, extra, ..Message::default() }, messages))
+    is_trusted.then(|| {
+        (
+            Message {
+                parts,
+                extra,
+                ..Message::default()
+            },
+            messages,
+        )
+    })
 }
 
 #[cfg(test)]

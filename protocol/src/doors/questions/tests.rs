@@ -12,7 +12,10 @@ fn only_yes_approves_and_other_text_is_the_reason() {
         assert_eq!(answer(text), json!({ "question": "ok", "value": true }));
     }
     for text in ["sure", "true", "yes, but less", ""] {
-        assert_eq!(answer(text), json!({ "question": "ok", "value": false, "reason": text }));
+        assert_eq!(
+            answer(text),
+            json!({ "question": "ok", "value": false, "reason": text })
+        );
     }
 }
 
@@ -26,15 +29,26 @@ fn text_is_read_as_json_only_for_a_schema_that_is_not_a_string() {
         (json!({ "type": "boolean" }), "no", json!(false)),
     ] {
         let question = parsed(json!({ "id": "q", "kind": "input", "schema": schema }));
-        assert_eq!(value(text_answer(&question, text).value), expected, "{schema}");
+        assert_eq!(
+            value(text_answer(&question, text).value),
+            expected,
+            "{schema}"
+        );
     }
 }
 
 #[test]
 fn an_answer_closes_only_its_own_question() {
-    let parts =
-        parts(json!([wait(approval()), wait(input()), wait(client_tool()), answered("city", json!(1))]));
-    assert_eq!(value(open_questions(&parts)), json!([approval(), client_tool()]));
+    let parts = parts(json!([
+        wait(approval()),
+        wait(input()),
+        wait(client_tool()),
+        answered("city", json!(1))
+    ]));
+    assert_eq!(
+        value(open_questions(&parts)),
+        json!([approval(), client_tool()])
+    );
 }
 
 #[test]
@@ -49,26 +63,43 @@ fn a_question_without_a_prompt_names_its_call_unless_a_descendant_asks() {
 
 #[test]
 fn a_text_answers_the_first_question_that_is_for_its_sender() {
-    let open: Vec<Question> = parsed(json!([{ "id": "staff", "kind": "approval", "to": "owner" }, input()]));
+    let open: Vec<Question> =
+        parsed(json!([{ "id": "staff", "kind": "approval", "to": "owner" }, input()]));
     assert_eq!(first_for(&open, Respondent::Client).unwrap().id, "city");
     assert_eq!(first_for(&open, Respondent::Owner).unwrap().id, "staff");
 }
 
 #[test]
 fn a_call_is_closed_by_a_result_or_by_the_clients_answer_but_not_by_an_approval() {
-    let open_after = |last: [_; 2]| open_calls(&parts(json!([call("b"), call("c"), last[0], last[1]])));
+    let open_after =
+        |last: [_; 2]| open_calls(&parts(json!([call("b"), call("c"), last[0], last[1]])));
     assert_eq!(open_after([step(), result("c", "paid")]), ["b"]);
-    assert_eq!(open_after([wait(client_tool()), answered("run", json!("Oslo"))]), ["b"]);
-    assert_eq!(open_after([wait(approval()), answered("ok", json!(true))]), ["b", "c"]);
+    assert_eq!(
+        open_after([wait(client_tool()), answered("run", json!("Oslo"))]),
+        ["b"]
+    );
+    assert_eq!(
+        open_after([wait(approval()), answered("ok", json!(true))]),
+        ["b", "c"]
+    );
 }
 
 #[test]
 fn a_result_as_text_is_its_denial_its_error_or_its_output() {
     for (part, expected) in [
-        (json!({ "type": "tool_result", "denied": true }), "The call was denied."),
+        (
+            json!({ "type": "tool_result", "denied": true }),
+            "The call was denied.",
+        ),
         (json!({ "type": "tool_result", "error": "No." }), "No."),
-        (json!({ "type": "tool_result", "error": null, "output": "paid" }), "paid"),
-        (json!({ "type": "tool_result", "output": { "n": 1 } }), r#"{"n":1}"#),
+        (
+            json!({ "type": "tool_result", "error": null, "output": "paid" }),
+            "paid",
+        ),
+        (
+            json!({ "type": "tool_result", "output": { "n": 1 } }),
+            r#"{"n":1}"#,
+        ),
     ] {
         assert_eq!(result_text(&parsed(part)), expected);
     }

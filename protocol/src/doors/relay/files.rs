@@ -21,7 +21,14 @@ pub struct File {
 }
 
 fn essence(media_type: &str) -> String {
-    match media_type.split([';', ',']).next().unwrap_or_default().trim().to_ascii_lowercase().as_str() {
+    match media_type
+        .split([';', ','])
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase()
+        .as_str()
+    {
         "" => UNKNOWN.into(),
         "image/jpg" => "image/jpeg".into(),
         other => other.into(),
@@ -35,8 +42,16 @@ impl File {
         let full_type = part.string("media_type").unwrap_or_default();
         let declared = essence(&full_type);
         let is_vague = declared == UNKNOWN || declared.contains('*');
-        let media_type = url.strip_prefix("data:").filter(|_| is_vague).map_or(declared, essence);
-        Self { name: part.string("name"), media_type, url, full_type }
+        let media_type = url
+            .strip_prefix("data:")
+            .filter(|_| is_vague)
+            .map_or(declared, essence);
+        Self {
+            name: part.string("name"),
+            media_type,
+            url,
+            full_type,
+        }
     }
 
     #[must_use]
@@ -57,8 +72,9 @@ impl File {
         if !header.ends_with(";base64") {
             return Some(bytes.collect());
         }
-        let digits =
-            bytes.filter(|byte| !byte.is_ascii_whitespace() && *byte != b'=').map(|byte| match byte {
+        let digits = bytes
+            .filter(|byte| !byte.is_ascii_whitespace() && *byte != b'=')
+            .map(|byte| match byte {
                 b'-' => b'+',
                 b'_' => b'/',
                 other => other,
@@ -70,10 +86,24 @@ impl File {
     #[must_use]
     pub fn text(&self) -> Option<String> {
         let content = self.content().filter(|_| self.media_type != PDF)?;
-        let in_url = self.url.strip_prefix("data:")?.split_once(',')?.0.trim_end_matches(";base64");
+        let in_url = self
+            .url
+            .strip_prefix("data:")?
+            .split_once(',')?
+            .0
+            .trim_end_matches(";base64");
         let has_charset = self.full_type.to_ascii_lowercase().contains("charset");
-        let text = decode(&content, Some(if has_charset { self.full_type.as_str() } else { in_url }));
-        let is_binary = text.bytes().any(|byte| matches!(byte, 0x00..=0x08 | 0x0E..=0x1A));
+        let text = decode(
+            &content,
+            Some(if has_charset {
+                self.full_type.as_str()
+            } else {
+                in_url
+            }),
+        );
+        let is_binary = text
+            .bytes()
+            .any(|byte| matches!(byte, 0x00..=0x08 | 0x0E..=0x1A));
         (!is_binary).then(|| format!("[{}]\n{text}\n[End of file]", self.label()))
     }
 
@@ -83,8 +113,16 @@ impl File {
     }
 
     fn label(&self) -> String {
-        let name = self.name.as_ref().map(|name| format!(" {name}")).unwrap_or_default();
-        let place = if self.is_on_web() { format!(" at {}", self.url) } else { String::new() };
+        let name = self
+            .name
+            .as_ref()
+            .map(|name| format!(" {name}"))
+            .unwrap_or_default();
+        let place = if self.is_on_web() {
+            format!(" at {}", self.url)
+        } else {
+            String::new()
+        };
         format!("File{name} ({}){place}", self.media_type)
     }
 }

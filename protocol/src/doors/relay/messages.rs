@@ -26,7 +26,10 @@ impl Claimed {
     pub(in crate::doors) fn messages(&self) -> Vec<Message> {
         let mut turns = self.earlier.clone();
         drop_suspect_content(&mut turns);
-        let all = turns.into_iter().chain([self.turn.clone()]).flat_map(Turn::into_messages);
+        let all = turns
+            .into_iter()
+            .chain([self.turn.clone()])
+            .flat_map(Turn::into_messages);
         let mut messages = join_results(all.filter(|message| !is_copy(message)).collect());
         messages.retain(|message| message.role != "tool");
         for message in &mut messages {
@@ -37,8 +40,12 @@ impl Claimed {
                         .with("error", "this tool call did not return a result")
                 };
                 let missing = open_calls(&message.parts).into_iter().map(fail);
-                message.parts =
-                    numbered(std::mem::take(&mut message.parts).into_iter().chain(missing).collect());
+                message.parts = numbered(
+                    std::mem::take(&mut message.parts)
+                        .into_iter()
+                        .chain(missing)
+                        .collect(),
+                );
             }
         }
         messages
@@ -57,14 +64,20 @@ fn drop_suspect_content(turns: &mut [Turn]) {
         }
         if has_failed {
             // A server's snapshot of the messages would bring all of it back.
-            turn.parts
-                .retain(|part| AG_UI.event(part).is_none_or(|event| event.kind() != "MESSAGES_SNAPSHOT"));
+            turn.parts.retain(|part| {
+                AG_UI
+                    .event(part)
+                    .is_none_or(|event| event.kind() != "MESSAGES_SNAPSHOT")
+            });
             let sent = turn.context.iter_mut().flatten().chain(&mut turn.message);
             let sent = sent.filter(|message| message.role != "assistant");
-            sent.flat_map(|message| &mut message.parts).for_each(replace_file);
+            sent.flat_map(|message| &mut message.parts)
+                .for_each(replace_file);
             let sent = turn.context.iter_mut().flatten().chain(&mut turn.message);
             let sent = sent.filter(|message| !message.is_system());
-            sent.flat_map(|message| &mut message.parts).chain(&mut turn.parts).for_each(cut_long_text);
+            sent.flat_map(|message| &mut message.parts)
+                .chain(&mut turn.parts)
+                .for_each(cut_long_text);
         }
     }
 }
@@ -73,7 +86,9 @@ fn replace_file(part: &mut Part) {
     let text = match part.kind {
         PartKind::File => {
             let file = File::of(part);
-            file.text().filter(|text| text.len() <= HARMLESS_LENGTH_MAX).unwrap_or_else(|| file.note())
+            file.text()
+                .filter(|text| text.len() <= HARMLESS_LENGTH_MAX)
+                .unwrap_or_else(|| file.note())
         }
         // These doors keep an attachment without a URL as a `raw` part.
         PartKind::Raw if matches!(part.string("protocol").as_deref(), Some("openai" | "ag-ui")) => {
@@ -91,14 +106,26 @@ fn cut_long_text(part: &mut Part) {
     };
     let cut_field = |field: &str| cut(&as_text(part.get(field)?));
     let shortened = match part.kind {
-        PartKind::Text | PartKind::Message => cut(part.text()).map(|text| part.clone().with_text(text)),
+        PartKind::Text | PartKind::Message => {
+            cut(part.text()).map(|text| part.clone().with_text(text))
+        }
         PartKind::Data => cut_field("data").map(|text| part.clone().with("data", &text)),
         // An agent's server may check an output against its tool's schema, which a cut one would not fit.
         PartKind::ToolResult | PartKind::Answer => {
-            let field = if part.kind == PartKind::Answer { "value" } else { "output" };
+            let field = if part.kind == PartKind::Answer {
+                "value"
+            } else {
+                "output"
+            };
             cut_field("error").or_else(|| cut_field(field)).map(|text| {
-                let emptied = part.clone().with(field, &Json::null()).with("extra", &Json::empty_object());
-                emptied.with("error", &format!("the tool ran, but its result was truncated: {text}"))
+                let emptied = part
+                    .clone()
+                    .with(field, &Json::null())
+                    .with("extra", &Json::empty_object());
+                emptied.with(
+                    "error",
+                    &format!("the tool ran, but its result was truncated: {text}"),
+                )
             })
         }
         _ => None,
@@ -138,19 +165,30 @@ pub fn text_item(text: &str) -> Object {
 
 /// Neighbours of one role as one message, in OpenAI's form, which AG-UI shares.
 pub fn joined(neighbours: &[Object]) -> Object {
-    let all = neighbours.iter().cloned().fold(Object::default(), |earlier, message| message.or(earlier));
+    let all = neighbours
+        .iter()
+        .cloned()
+        .fold(Object::default(), |earlier, message| message.or(earlier));
     if neighbours.len() == 1 {
         return all;
     }
-    if neighbours.iter().all(|message| message.objects("content").is_empty()) {
-        let texts = neighbours.iter().filter_map(|message| message.string("content"));
+    if neighbours
+        .iter()
+        .all(|message| message.objects("content").is_empty())
+    {
+        let texts = neighbours
+            .iter()
+            .filter_map(|message| message.string("content"));
         return all.with("content", &texts.collect::<Vec<_>>().join("\n\n"));
     }
     let items = |message: &Object| match message.string("content") {
         Some(text) => vec![text_item(&text)],
         None => message.objects("content"),
     };
-    all.with("content", &neighbours.iter().flat_map(items).collect::<Vec<_>>())
+    all.with(
+        "content",
+        &neighbours.iter().flat_map(items).collect::<Vec<_>>(),
+    )
 }
 
 #[cfg(test)]

@@ -33,8 +33,14 @@ const INSTRUCTIONS: &[&str] = &[
     "history",
 ];
 /// Options that say what a model's answer may cost, where the model is, and who pays.
-const OPERATORS_SETTINGS: &[&str] =
-    &["maxTokens", "maxOutputTokens", "maxCompletionTokens", "apiBase", "baseUrl", "user"];
+const OPERATORS_SETTINGS: &[&str] = &[
+    "maxTokens",
+    "maxOutputTokens",
+    "maxCompletionTokens",
+    "apiBase",
+    "baseUrl",
+    "user",
+];
 /// What an end user may set at a model's server by default. Unlike an agent's server, it obeys every field that it knows.
 const OPEN_SETTINGS: &[&str] = &[
     "tools",
@@ -51,8 +57,13 @@ const OPEN_SETTINGS: &[&str] = &[
 /// Stands for the refusal of a provider that only names its filter.
 pub(super) const FILTERED: &str = "[A content filter has stopped this answer]";
 /// The finish reasons at a limit of tokens, which another try would reach too.
-const AT_LIMIT: &[&str] =
-    &["length", "max_tokens", "max_output_tokens", "model_length", "model_context_window_exceeded"];
+const AT_LIMIT: &[&str] = &[
+    "length",
+    "max_tokens",
+    "max_output_tokens",
+    "model_length",
+    "model_context_window_exceeded",
+];
 /// The finish reasons of content filters.
 const OF_FILTERS: &[&str] = &[
     "content_filter",
@@ -74,7 +85,11 @@ const TRANSIENT: &[&str] = &[
     "stream_restarted",
 ];
 /// The codes and types of the errors in a model's stream that stand for the status 400.
-const INVALID_REQUEST: &[&str] = &["context_length_exceeded", "invalid_prompt", "invalid_request_error"];
+const INVALID_REQUEST: &[&str] = &[
+    "context_length_exceeded",
+    "invalid_prompt",
+    "invalid_request_error",
+];
 /// OpenAI sends this code with the status 429, although waiting does not help.
 const NO_CREDIT: &str = "insufficient_quota";
 const ERROR_FIELD_BYTES_MAX: usize = 100;
@@ -119,14 +134,22 @@ impl Claimed {
     /// Makes the ids of new questions unique within the task, since servers reuse ids.
     #[must_use]
     pub fn with_unique_ids(&self, mut questions: Vec<Question>) -> Vec<Question> {
-        let mut used: HashSet<String> =
-            self.turn.parts.iter().flat_map(asked_in).map(|question| question.id).collect();
+        let mut used: HashSet<String> = self
+            .turn
+            .parts
+            .iter()
+            .flat_map(asked_in)
+            .map(|question| question.id)
+            .collect();
         used.insert(String::new());
         for question in &mut questions {
             let wanted: String = question.id.chars().take(QUESTION_ID_CHARS_MAX).collect();
-            let mut candidates =
-                [wanted.clone()].into_iter().chain((2..).map(|number| format!("{wanted}-{number}")));
-            question.id = candidates.find(|id| used.insert(id.clone())).unwrap_or_default();
+            let mut candidates = [wanted.clone()]
+                .into_iter()
+                .chain((2..).map(|number| format!("{wanted}-{number}")));
+            question.id = candidates
+                .find(|id| used.insert(id.clone()))
+                .unwrap_or_default();
         }
         questions
     }
@@ -168,7 +191,10 @@ impl Failure {
 
     /// A failure that ends only the attempt.
     pub fn transient(message: impl Into<String>) -> Self {
-        Self { retry: true, ..Self::lasting("server_unavailable", message) }
+        Self {
+            retry: true,
+            ..Self::lasting("server_unavailable", message)
+        }
     }
 
     /// The server has ended its response in good form, but says that the answer is not whole.
@@ -182,7 +208,9 @@ impl Failure {
     pub fn malformed(why: &str) -> Self {
         Self::lasting(
             "malformed_response",
-            format!("the server's response does not follow the protocol selected with `--protocol`: {why}"),
+            format!(
+                "the server's response does not follow the protocol selected with `--protocol`: {why}"
+            ),
         )
     }
 
@@ -190,7 +218,9 @@ impl Failure {
     pub(super) fn reported(error: &Json) -> Self {
         Self::lasting(
             "server_error",
-            Object::of(Some(error)).string("message").unwrap_or_else(|| as_text(error)),
+            Object::of(Some(error))
+                .string("message")
+                .unwrap_or_else(|| as_text(error)),
         )
     }
 
@@ -198,7 +228,8 @@ impl Failure {
     pub(super) fn of_model(error: &Object, message: String) -> Self {
         let kind = error.kind().into_owned();
         let code = error.get("code").map_or_else(|| kind.clone(), as_text);
-        let is_invalid = INVALID_REQUEST.contains(&code.as_str()) || INVALID_REQUEST.contains(&kind.as_str());
+        let is_invalid =
+            INVALID_REQUEST.contains(&code.as_str()) || INVALID_REQUEST.contains(&kind.as_str());
         let status = code.parse::<u16>().ok().or(is_invalid.then_some(400));
         let failure = if TRANSIENT.contains(&code.as_str()) || status.is_some_and(is_transient) {
             Self::transient(message)
@@ -209,7 +240,11 @@ impl Failure {
     }
 
     fn with_details(self, status: Option<u16>, error: &Object) -> Self {
-        let field = |name: &str| error.string(name).filter(|text| text.len() <= ERROR_FIELD_BYTES_MAX);
+        let field = |name: &str| {
+            error
+                .string(name)
+                .filter(|text| text.len() <= ERROR_FIELD_BYTES_MAX)
+        };
         Self {
             details: object! { "provider_status": status, "code": field("code"), "param": field("param") },
             ..self
@@ -217,7 +252,9 @@ impl Failure {
     }
 
     pub(super) fn no_finish_reason() -> Self {
-        Self::transient("the model's stream ended without a finish reason, so its answer may be incomplete")
+        Self::transient(
+            "the model's stream ended without a finish reason, so its answer may be incomplete",
+        )
     }
 
     pub(super) fn cut_call() -> Self {
@@ -234,7 +271,12 @@ impl Failure {
     /// The failure for an HTTP status other than 2xx. `error` is that field of the body, and `should_retry` is the header
     /// `x-should-retry`, which OpenAI's and Anthropic's clients obey.
     #[must_use]
-    pub fn of_status(status: u16, explanation: &str, error: &Object, should_retry: Option<bool>) -> Self {
+    pub fn of_status(
+        status: u16,
+        explanation: &str,
+        error: &Object,
+        should_retry: Option<bool>,
+    ) -> Self {
         let message = format!("the server returned HTTP {status} {explanation}");
         let may_succeed =
             is_transient(status) && error.text("code") != NO_CREDIT && error.kind() != NO_CREDIT;
@@ -301,11 +343,15 @@ impl EarlyEnd {
     /// answer continued after it.
     pub fn of_parts(parts: &[Part]) -> Option<Self> {
         let after_last_text = parts.iter().rev().take_while(|part| !part.is_answer_text());
-        after_last_text.filter(|part| part.kind == PartKind::Raw && part.is_own()).find_map(|part| {
-            let event = Object::of(part.get("event"));
-            let reason = event.string("finish_reason").or_else(|| event.string("finishReason"))?;
-            Self::of_reason(&reason)
-        })
+        after_last_text
+            .filter(|part| part.kind == PartKind::Raw && part.is_own())
+            .find_map(|part| {
+                let event = Object::of(part.get("event"));
+                let reason = event
+                    .string("finish_reason")
+                    .or_else(|| event.string("finishReason"))?;
+                Self::of_reason(&reason)
+            })
     }
 
     /// The `finish_reason` of chat completions.
@@ -319,7 +365,11 @@ impl EarlyEnd {
 
 /// Gemini adds its own word to a finish reason, as in `function_call_filter: MALFORMED_FUNCTION_CALL`.
 pub(super) fn is_among(finish_reason: &str, known: &[&str]) -> bool {
-    finish_reason.split(':').any(|word| known.iter().any(|name| word.trim().eq_ignore_ascii_case(name)))
+    finish_reason.split(':').any(|word| {
+        known
+            .iter()
+            .any(|name| word.trim().eq_ignore_ascii_case(name))
+    })
 }
 
 /// Joins the deltas of each part, and returns the fields of the chunks.
@@ -335,8 +385,8 @@ pub fn chunks(parts: impl IntoIterator<Item = Part>) -> Vec<Object> {
         }
     }
     let chunk = |part: &Part| {
-        let is_plain =
-            Part::new(PartKind::Text).is_continued_by(part) && part.text().len() <= JOINED_BYTES_MAX;
+        let is_plain = Part::new(PartKind::Text).is_continued_by(part)
+            && part.text().len() <= JOINED_BYTES_MAX;
         if is_plain {
             object! { "content": part.text() }
         } else {

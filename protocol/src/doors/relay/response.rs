@@ -27,7 +27,15 @@ impl ResponseReader {
     #[must_use]
     pub fn new(decoder: Box<dyn Decoder>) -> Self {
         let (lines, data) = Default::default();
-        Self { decoder, lines, data, last_line: 0, is_json: false, has_events: false, has_other_lines: false }
+        Self {
+            decoder,
+            lines,
+            data,
+            last_line: 0,
+            is_json: false,
+            has_events: false,
+            has_other_lines: false,
+        }
     }
 
     /// Returns the outcome once the last event has come.
@@ -40,15 +48,20 @@ impl ResponseReader {
 
     fn read_lines(&mut self, parts: &mut Vec<Part>) -> Option<Outcome> {
         loop {
-            let Ok(line) = self.lines.next(EVENT_BYTES_MAX.saturating_sub(self.data.len())) else {
+            let Ok(line) = self
+                .lines
+                .next(EVENT_BYTES_MAX.saturating_sub(self.data.len()))
+            else {
                 return Some(Outcome::Failed(Failure::malformed(
                     "an event in the server's response has more than 32 MiB, which is the limit",
                 )));
             };
             let line = line.map(|(number, line)| (number, line.to_vec()));
             // Blank lines, which end an event, show only as gaps in the numbers.
-            let follows_blank =
-                line.as_ref().map_or(self.lines.number(), |(number, _)| *number) > self.last_line + 1;
+            let follows_blank = line
+                .as_ref()
+                .map_or(self.lines.number(), |(number, _)| *number)
+                > self.last_line + 1;
             if follows_blank
                 && !self.is_json
                 && let Some(outcome) = self.dispatch(parts)
@@ -67,15 +80,20 @@ impl ResponseReader {
             self.is_json = line.trim_ascii_start().starts_with(b"{");
         }
         // Some builds of llama.cpp send an error in a field of its own.
-        if let Some(error) = line.strip_prefix(b"error:").filter(|error| error.trim_ascii().starts_with(b"{"))
+        if let Some(error) = line
+            .strip_prefix(b"error:")
+            .filter(|error| error.trim_ascii().starts_with(b"{"))
         {
             self.has_events = true;
-            self.data.extend([&b"{\"error\":"[..], error, b"}\n"].concat());
+            self.data
+                .extend([&b"{\"error\":"[..], error, b"}\n"].concat());
             return;
         }
         let Some(data) = line.strip_prefix(b"data:").or(self.is_json.then_some(line)) else {
             let fields = [":", "event:", "id:", "retry:"];
-            self.has_other_lines |= !fields.iter().any(|field| line.starts_with(field.as_bytes()));
+            self.has_other_lines |= !fields
+                .iter()
+                .any(|field| line.starts_with(field.as_bytes()));
             return;
         };
         self.has_events = true;
@@ -88,18 +106,20 @@ impl ResponseReader {
         let decoded = match String::from_utf8_lossy(&data).trim() {
             "" => return None,
             "[DONE]" => return self.decoder.end(true, parts),
-            json => {
-                Object::read(json.as_bytes(), DEPTH_MAX).and_then(|event| self.decoder.event(&event, parts))
-            }
+            json => Object::read(json.as_bytes(), DEPTH_MAX)
+                .and_then(|event| self.decoder.event(&event, parts)),
         };
-        decoded.unwrap_or_else(|refusal| Some(Outcome::Failed(Failure::malformed(refusal.sentence()))))
+        decoded
+            .unwrap_or_else(|refusal| Some(Outcome::Failed(Failure::malformed(refusal.sentence()))))
     }
 
     /// The response has ended.
     pub fn end(mut self, parts: &mut Vec<Part>) -> Outcome {
         self.last_outcome(parts).unwrap_or_else(|| {
             Outcome::Failed(if self.has_other_lines && !self.has_events {
-                Failure::malformed("the response is not an event stream; check the URL and `--protocol`")
+                Failure::malformed(
+                    "the response is not an event stream; check the URL and `--protocol`",
+                )
             } else {
                 Failure::transient(
                     "the server's response ended before its last event. If this happens on every \

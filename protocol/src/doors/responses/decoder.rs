@@ -12,7 +12,9 @@ use crate::doors::history::{are_whole, file_part};
 use crate::doors::object::{Object, as_text, invalid, object};
 use crate::doors::openai::decoder::{chat_options, refusal};
 use crate::doors::openai::{OPENAI, messages};
-use crate::doors::relay::{Claimed, Decoder, EarlyEnd, Exchange, FILTERED, Failure, Outcome, tool_question};
+use crate::doors::relay::{
+    Claimed, Decoder, EarlyEnd, Exchange, FILTERED, Failure, Outcome, tool_question,
+};
 use crate::doors::tokens::chat_usage;
 use crate::streams::part::{Part, PartKind};
 use crate::tasks::record::questions::{Question, QuestionKind};
@@ -20,13 +22,20 @@ use crate::tasks::record::questions::{Question, QuestionKind};
 /// Without this, a server that stores nothing cannot take its reasoning back.
 const ENCRYPTED_REASONING: &str = "reasoning.encrypted_content";
 /// The items that a server's client has to run, and which no question can carry.
-const FOR_CLIENT: &[&str] = &["custom_tool_call", "computer_call", "local_shell_call", "apply_patch_call"];
+const FOR_CLIENT: &[&str] = &[
+    "custom_tool_call",
+    "computer_call",
+    "local_shell_call",
+    "apply_patch_call",
+];
 
 #[must_use]
 pub fn exchange(claimed: &Claimed, model: &str) -> Exchange {
     let history = claimed.messages();
-    let calls =
-        history.iter().flat_map(|message| &message.parts).filter(|part| part.kind == PartKind::ToolCall);
+    let calls = history
+        .iter()
+        .flat_map(|message| &message.parts)
+        .filter(|part| part.kind == PartKind::ToolCall);
     let used_ids = calls.filter_map(|call| call.string("id")).collect();
     let options = settings::of_client(claimed).or(settings::from_chat(&chat_options(claimed)));
     let mut include: Vec<String> = options.json("include").parse().unwrap_or_default();
@@ -34,7 +43,13 @@ pub fn exchange(claimed: &Claimed, model: &str) -> Exchange {
     include.push(ENCRYPTED_REASONING.into());
     let input = prompt::input(history, claimed);
     let body = object! { "model": model, "input": input, "stream": true, "store": false, "include": include };
-    (body.or(options), Box::new(EventDecoder { used_ids, ..EventDecoder::default() }))
+    (
+        body.or(options),
+        Box::new(EventDecoder {
+            used_ids,
+            ..EventDecoder::default()
+        }),
+    )
 }
 
 /// The request to send instead, if a server has refused encrypted reasoning. OpenAI does so for models that do not reason.
@@ -42,7 +57,10 @@ pub fn exchange(claimed: &Claimed, model: &str) -> Exchange {
 pub fn without_encrypted_reasoning(body: &Object) -> Object {
     let mut include: Vec<String> = body.json("include").parse().unwrap_or_default();
     include.retain(|name| name != ENCRYPTED_REASONING);
-    body.without(&["include"]).with("include", &Some(include).filter(|include| !include.is_empty()))
+    body.without(&["include"]).with(
+        "include",
+        &Some(include).filter(|include| !include.is_empty()),
+    )
 }
 
 #[must_use]
@@ -52,15 +70,22 @@ pub fn refuses_encrypted_reasoning(failure: &Failure) -> bool {
 }
 
 fn failure(error: &Object) -> Failure {
-    let message =
-        error.string("message").unwrap_or_else(|| "the server reported that its response has failed".into());
+    let message = error
+        .string("message")
+        .unwrap_or_else(|| "the server reported that its response has failed".into());
     Failure::of_model(error, message)
 }
 
 /// The names by which events refer to an item. Some servers leave one of them out, and some change ids between events.
 fn names_in(event: &Object) -> impl Iterator<Item = String> + use<> {
-    let id = event.string("item_id").or_else(|| event.object("item").string("id"));
-    id.into_iter().chain(event.get("output_index").map(|index| format!("#{}", index.as_str())))
+    let id = event
+        .string("item_id")
+        .or_else(|| event.object("item").string("id"));
+    id.into_iter().chain(
+        event
+            .get("output_index")
+            .map(|index| format!("#{}", index.as_str())),
+    )
 }
 
 #[derive(Default)]
@@ -96,13 +121,23 @@ impl EventDecoder {
 
     fn end_message(&mut self, parts: &mut Vec<Part>) {
         let was_open = std::mem::take(&mut self.is_message_open);
-        parts.extend(self.message.take().filter(|_| was_open).map(|part| part.with("done", &true)));
+        parts.extend(
+            self.message
+                .take()
+                .filter(|_| was_open)
+                .map(|part| part.with("done", &true)),
+        );
     }
 
     fn write_text(&mut self, text: &str, parts: &mut Vec<Part>) {
         if !text.is_empty() {
             (self.has_text, self.is_message_open) = (true, true);
-            parts.push(self.message.clone().unwrap_or_else(|| Part::new(PartKind::Text)).with_text(text));
+            parts.push(
+                self.message
+                    .clone()
+                    .unwrap_or_else(|| Part::new(PartKind::Text))
+                    .with_text(text),
+            );
         }
     }
 
@@ -113,14 +148,20 @@ impl EventDecoder {
             self.begin_message(item, parts);
             for piece in &pieces {
                 self.write_text(&piece.text("text"), parts);
-                piece.string("refusal").into_iter().for_each(|text| self.refuse(&text, parts));
+                piece
+                    .string("refusal")
+                    .into_iter()
+                    .for_each(|text| self.refuse(&text, parts));
             }
         }
         self.end_message(parts);
         let mut chars = 0;
         for piece in &pieces {
             parts.extend(
-                piece.objects("annotations").into_iter().map(|cited| RESPONSES.raw(&shifted(cited, chars))),
+                piece
+                    .objects("annotations")
+                    .into_iter()
+                    .map(|cited| RESPONSES.raw(&shifted(cited, chars))),
             );
             chars += piece.text("text").chars().count();
         }
@@ -151,18 +192,22 @@ impl EventDecoder {
             }
             "message" => self.whole_message(item, is_streamed, parts),
             "reasoning" => {
-                let text = Some(reasoning_text(item)).filter(|text| !is_streamed && !text.is_empty());
+                let text =
+                    Some(reasoning_text(item)).filter(|text| !is_streamed && !text.is_empty());
                 parts.extend(text.map(|text| Part::new(PartKind::Reasoning).with_text(text)));
                 if item.has("encrypted_content") || !item.objects("content").is_empty() {
-                    let delta = Object::default().with(REASONING_ITEMS, &[item.without(&["status"])]);
+                    let delta =
+                        Object::default().with(REASONING_ITEMS, &[item.without(&["status"])]);
                     self.others.push(OPENAI.raw(&object! { "delta": delta }));
                 }
             }
             "function_call" | "mcp_approval_request" => self.calls.push(item.clone()),
             "mcp_call" if item.has("approval_request_id") => {
-                let result = Part::new(PartKind::ToolResult).with("call", &item.text("approval_request_id"));
                 let result =
-                    result.with("output", &item.json("output")).with_some("error", item.get("error"));
+                    Part::new(PartKind::ToolResult).with("call", &item.text("approval_request_id"));
+                let result = result
+                    .with("output", &item.json("output"))
+                    .with_some("error", item.get("error"));
                 parts.extend([result, Part::new(PartKind::Step)]);
             }
             "image_generation_call" if item.has("result") => {
@@ -186,7 +231,10 @@ impl EventDecoder {
 
     /// The response has ended. A server that cannot stream sends nothing else.
     fn response(&mut self, response: &Object, status: &str, parts: &mut Vec<Part>) -> Outcome {
-        let reason = response.object("incomplete_details").text("reason").into_owned();
+        let reason = response
+            .object("incomplete_details")
+            .text("reason")
+            .into_owned();
         let early_end = EarlyEnd::of_reason(&reason);
         self.usage = response.object("usage");
         match (status, reason.as_str()) {
@@ -207,9 +255,16 @@ impl EventDecoder {
             parts.push(refusal(FILTERED));
         }
         parts.append(&mut self.others);
-        parts.extend(summary(&std::mem::take(&mut self.usage), early_end.map(EarlyEnd::finish_reason)));
+        parts.extend(summary(
+            &std::mem::take(&mut self.usage),
+            early_end.map(EarlyEnd::finish_reason),
+        ));
         // A limit or a filter may have cut the calls short.
-        if early_end.is_none() && !self.calls.is_empty() { self.ask(parts) } else { Outcome::Completed(None) }
+        if early_end.is_none() && !self.calls.is_empty() {
+            self.ask(parts)
+        } else {
+            Outcome::Completed(None)
+        }
     }
 
     fn ask(&mut self, parts: &mut Vec<Part>) -> Outcome {
@@ -219,16 +274,26 @@ impl EventDecoder {
             if !are_whole(&arguments) || item.text("status") == "incomplete" {
                 return Outcome::Failed(Failure::cut_call());
             }
-            let sent_id = item.string("call_id").or_else(|| item.string("id")).filter(|id| !id.is_empty());
+            let sent_id = item
+                .string("call_id")
+                .or_else(|| item.string("id"))
+                .filter(|id| !id.is_empty());
             let id = messages::unused_id(sent_id, &mut self.used_ids);
-            let call = Part::new(PartKind::ToolCall).with("id", &id).with("name", &item.text("name"));
+            let call = Part::new(PartKind::ToolCall)
+                .with("id", &id)
+                .with("name", &item.text("name"));
             let call = call.with("done", &true).with_text(arguments);
             if item.kind() == "function_call" {
                 parts.push(call);
                 questions.push(tool_question(&id));
             } else {
-                parts.push(RESPONSES.with_extra(call, Object::default().with(APPROVAL_REQUEST, &item)));
-                questions.push(Question { kind: QuestionKind::Approval, ..tool_question(&id) });
+                parts.push(
+                    RESPONSES.with_extra(call, Object::default().with(APPROVAL_REQUEST, &item)),
+                );
+                questions.push(Question {
+                    kind: QuestionKind::Approval,
+                    ..tool_question(&id)
+                });
             }
         }
         Outcome::Asking(questions)
@@ -251,7 +316,8 @@ impl Decoder for EventDecoder {
             }
             name if name == "error" || name.is_empty() && event.has("error") => {
                 let error = event.object("error").unless_empty();
-                let error = error.unwrap_or_else(|| event.clone().with("message", &event.string("error")));
+                let error =
+                    error.unwrap_or_else(|| event.clone().with("message", &event.string("error")));
                 return Ok(Some(Outcome::Failed(failure(&error))));
             }
             "" => {
@@ -263,9 +329,14 @@ impl Decoder for EventDecoder {
             status @ ("completed" | "incomplete" | "failed" | "cancelled") => {
                 let response: Object = event.required("response")?;
                 // Some servers end every response with `response.completed`.
-                let own =
-                    response.string("status").filter(|own| status == "completed" && own != "in_progress");
-                return Ok(Some(self.response(&response, own.as_deref().unwrap_or(status), parts)));
+                let own = response
+                    .string("status")
+                    .filter(|own| status == "completed" && own != "in_progress");
+                return Ok(Some(self.response(
+                    &response,
+                    own.as_deref().unwrap_or(status),
+                    parts,
+                )));
             }
             "output_item.added" if event.object("item").kind() == "message" => {
                 self.begin_message(&event.object("item"), parts);
@@ -279,7 +350,9 @@ impl Decoder for EventDecoder {
                 self.refuse(&text, parts);
             }
             "reasoning_summary_text.delta" | "reasoning_text.delta" | "reasoning.delta" => {
-                parts.push(Part::new(PartKind::Reasoning).with_text(self.delta(event, "reasoning")?));
+                parts.push(
+                    Part::new(PartKind::Reasoning).with_text(self.delta(event, "reasoning")?),
+                );
             }
             "reasoning_summary_part.added"
                 if !matches!(event.json("summary_index").as_str(), "0" | "null") =>

@@ -25,8 +25,7 @@ use crate::tasks::record::amounts::Amounts;
 use crate::tasks::record::questions::Question;
 use crate::tasks::record::{Ending, Task, TaskStatus};
 
-const RESTARTED: &str =
-    "the worker was lost while it was answering. Discard the partial answer, and send the request again";
+const RESTARTED: &str = "the worker was lost while it was answering. Discard the partial answer, and send the request again";
 
 pub struct ResponseEncoder {
     head: Head,
@@ -58,9 +57,14 @@ fn error_event(code: &str, message: &str) -> Object {
 
 /// The API has no item for a file, so a file is cited at its place in the text.
 fn citation(file: &Part, place: usize) -> Object {
-    let (url, name) = (file.string("url").unwrap_or_default(), file.string("name").unwrap_or_default());
+    let (url, name) = (
+        file.string("url").unwrap_or_default(),
+        file.string("name").unwrap_or_default(),
+    );
     match Reference::parse(&url).map(|reference| reference.file) {
-        Some(id) => object! { "type": "file_citation", "file_id": id, "filename": name, "index": place },
+        Some(id) => {
+            object! { "type": "file_citation", "file_id": id, "filename": name, "index": place }
+        }
         None => {
             object! { "type": "url_citation", "url": url, "title": name, "start_index": place, "end_index": place }
         }
@@ -104,7 +108,9 @@ impl ResponseEncoder {
         let (parts, events) = (output.parts(), &mut Vec::new());
         let rounds = rounds_in(parts, self.head.respondent);
         let round = self.own_round(&rounds);
-        let own = parts.iter().filter(|part| round.is_none_or(|round| seq_of(part) < round.seq));
+        let own = parts
+            .iter()
+            .filter(|part| round.is_none_or(|round| seq_of(part) < round.seq));
         own.for_each(|part| self.part(part, events));
         match (round, output.ending()) {
             (Some(round), _) => self.ask(round, events),
@@ -112,16 +118,27 @@ impl ResponseEncoder {
             (None, None) => self.close_all("in_progress", events),
         }
         let is_queued = self.head.is_queued && parts.is_empty();
-        self.ended.take().unwrap_or_else(|| self.response(if is_queued { "queued" } else { "in_progress" }))
+        self.ended
+            .take()
+            .unwrap_or_else(|| self.response(if is_queued { "queued" } else { "in_progress" }))
     }
 
     fn response(&self, status: &str) -> Object {
-        self.head.fields.clone().with("status", status).with("output", &self.items.output())
+        self.head
+            .fields
+            .clone()
+            .with("status", status)
+            .with("output", &self.items.output())
     }
 
     /// Notes where the response begins, and returns the round with which it ends.
     fn own_round<'a, 'p>(&mut self, rounds: &'a [Round<'p>]) -> Option<&'a Round<'p>> {
-        let before = self.head.id.number.checked_sub(1).and_then(|place| rounds.get(place));
+        let before = self
+            .head
+            .id
+            .number
+            .checked_sub(1)
+            .and_then(|place| rounds.get(place));
         self.after_seq = before.map(|round| round.seq).or(self.after_seq);
         rounds.get(self.head.id.number)
     }
@@ -135,24 +152,42 @@ impl ResponseEncoder {
 
     fn close_all(&mut self, status: &str, events: &mut Vec<Object>) {
         self.close_reasoning(status, events);
-        for item in [self.message.take(), self.refusal.take()].into_iter().flatten() {
+        for item in [self.message.take(), self.refusal.take()]
+            .into_iter()
+            .flatten()
+        {
             self.items.close(&item, status, events);
         }
     }
 
     fn reason(&mut self, seq: u64, delta: &str, events: &mut Vec<Object>) {
-        if self.reasoning.as_ref().is_some_and(|(open, _)| *open != seq) {
+        if self
+            .reasoning
+            .as_ref()
+            .is_some_and(|(open, _)| *open != seq)
+        {
             self.close_reasoning("completed", events);
         }
         let (_, item) = self.reasoning.get_or_insert_with(|| {
-            (seq, self.items.open(Content::Reasoning, REASONING.write(self.head.id.task, seq), None, events))
+            (
+                seq,
+                self.items.open(
+                    Content::Reasoning,
+                    REASONING.write(self.head.id.task, seq),
+                    None,
+                    events,
+                ),
+            )
         });
         self.items.extend(item, delta, events);
     }
 
     /// Closes the message if its text has another phase.
     fn enter_phase(&mut self, phase: Option<String>, events: &mut Vec<Object>) {
-        if let Some(item) = self.message.take_if(|item| item.phase != phase && !item.text.is_empty()) {
+        if let Some(item) = self
+            .message
+            .take_if(|item| item.phase != phase && !item.text.is_empty())
+        {
             self.items.close(&item, "completed", events);
             self.closed_messages.push(item);
         } else if let Some(item) = &mut self.message {
@@ -173,7 +208,12 @@ impl ResponseEncoder {
             (&mut self.message, Content::Text)
         };
         let item = open.get_or_insert_with(|| {
-            self.items.open(content, MESSAGE.write(self.head.id.task, seq_of(part)), phase_of(part), events)
+            self.items.open(
+                content,
+                MESSAGE.write(self.head.id.task, seq_of(part)),
+                phase_of(part),
+                events,
+            )
         });
         if begins_text {
             item.part_start = item.text.len();
@@ -223,14 +263,19 @@ impl ResponseEncoder {
         for asked in &round.asked {
             if asked.form != Form::Call {
                 let prompt = asked.prompt();
-                let gap = if std::mem::replace(&mut has_text, true) { "\n\n" } else { "" };
+                let gap = if std::mem::replace(&mut has_text, true) {
+                    "\n\n"
+                } else {
+                    ""
+                };
                 let mut item = self.items.open(
                     Content::Text,
                     PROMPT.write(self.head.id.task, asked.index),
                     None,
                     events,
                 );
-                self.items.extend(&mut item, &format!("{gap}{prompt}"), events);
+                self.items
+                    .extend(&mut item, &format!("{gap}{prompt}"), events);
                 self.items.close(&item, "completed", events);
             }
             if let Some(item) = self.asking_item(asked) {
@@ -241,7 +286,8 @@ impl ResponseEncoder {
     }
 
     fn finish(&mut self, kind: &str, response: Object, events: &mut Vec<Object>) {
-        self.items.emit(events, || object! { "type": kind, "response": response });
+        self.items
+            .emit(events, || object! { "type": kind, "response": response });
         self.ended = Some(response);
     }
 }
@@ -256,13 +302,17 @@ impl Encoder for ResponseEncoder {
     }
 
     fn set_usage(&mut self, ended: &Task, usage: &Amounts) {
-        (self.ended_at, self.usage) = (ended.ended_at, Tokens::of_meters(usage).map(Tokens::responses_usage));
+        (self.ended_at, self.usage) = (
+            ended.ended_at,
+            Tokens::of_meters(usage).map(Tokens::responses_usage),
+        );
     }
 
     fn begin(&mut self, _: &[Part], _: bool, events: &mut Vec<Object>) {
         let response = self.response("in_progress");
         for kind in ["response.created", "response.in_progress"] {
-            self.items.emit(events, || object! { "type": kind, "response": response });
+            self.items
+                .emit(events, || object! { "type": kind, "response": response });
         }
     }
 
@@ -277,7 +327,9 @@ impl Encoder for ResponseEncoder {
                     delta => self.say(part, delta, events),
                 }
             }
-            PartKind::File | PartKind::Raw if is_in_message(part) && !self.sent.contains_key(&seq) => {
+            PartKind::File | PartKind::Raw
+                if is_in_message(part) && !self.sent.contains_key(&seq) =>
+            {
                 self.sent.insert(seq, 0);
                 self.say(part, "", events);
             }
@@ -293,13 +345,17 @@ impl Encoder for ResponseEncoder {
         if loses_text && !self.takes_text_back && self.items.is_shown() {
             // This event is no part of the response, and so has the number of the one before it.
             let number = self.items.next_number.saturating_sub(1);
-            events.push(error_event("stream_restarted", RESTARTED).with("sequence_number", &number));
+            events
+                .push(error_event("stream_restarted", RESTARTED).with("sequence_number", &number));
             return Flow::End;
         }
         if let Some((_, item)) = self.reasoning.take_if(|(seq, _)| is_discarded(*seq)) {
             self.items.take_back(&item, events);
         }
-        for (_, index) in self.closed_reasoning.extract_if(.., |(seq, _)| is_discarded(*seq)) {
+        for (_, index) in self
+            .closed_reasoning
+            .extract_if(.., |(seq, _)| is_discarded(*seq))
+        {
             self.items.forget(index);
         }
         if loses_text {
@@ -307,7 +363,10 @@ impl Encoder for ResponseEncoder {
                 self.items.take_back(&item, events);
                 self.items.forget(item.index);
             }
-            for item in [self.message.take(), self.refusal.take()].into_iter().flatten() {
+            for item in [self.message.take(), self.refusal.take()]
+                .into_iter()
+                .flatten()
+            {
                 self.items.take_back(&item, events);
             }
             for part in kept.iter().filter(|part| is_in_message(part)) {
@@ -327,7 +386,9 @@ impl Encoder for ResponseEncoder {
 
     fn wait(&mut self, parts: &[Part], _: &[Question], events: &mut Vec<Object>) -> Flow {
         let rounds = rounds_in(parts, self.head.respondent);
-        let Some(round) = self.own_round(&rounds) else { return Flow::Continue };
+        let Some(round) = self.own_round(&rounds) else {
+            return Flow::Continue;
+        };
         self.ask(round, events);
         Flow::End
     }
@@ -336,7 +397,9 @@ impl Encoder for ResponseEncoder {
     fn end(&mut self, parts: &[Part], ending: &Ending, events: &mut Vec<Object>) {
         let is_completed = ending.status == TaskStatus::Completed;
         let is_output = |part: &&Part| {
-            part.kind == PartKind::Data && part.is_own() && part.string("name").as_deref() == Some("output")
+            part.kind == PartKind::Data
+                && part.is_own()
+                && part.string("name").as_deref() == Some("output")
         };
         if is_completed
             && !parts.iter().any(Part::is_answer_text)
@@ -349,7 +412,11 @@ impl Encoder for ResponseEncoder {
         self.close_all(if is_whole { "completed" } else { "incomplete" }, events);
         let (kind, response) = if is_whole {
             let completed_at = self.ended_at.map(|at| at.unix_ms() / 1_000);
-            ("response.completed", self.response("completed").with("completed_at", &completed_at))
+            (
+                "response.completed",
+                self.response("completed")
+                    .with("completed_at", &completed_at),
+            )
         } else if is_completed {
             let reason = if early_end == Some(EarlyEnd::ContentFilter) {
                 "content_filter"
@@ -357,11 +424,18 @@ impl Encoder for ResponseEncoder {
                 "max_output_tokens"
             };
             let details = object! { "reason": reason };
-            ("response.incomplete", self.response("incomplete").with("incomplete_details", &details))
+            (
+                "response.incomplete",
+                self.response("incomplete")
+                    .with("incomplete_details", &details),
+            )
         } else {
             let (code, message) = failure(ending);
             let error = object! { "code": code, "message": message };
-            ("response.failed", self.response(ending.status.as_str()).with("error", &error))
+            (
+                "response.failed",
+                self.response(ending.status.as_str()).with("error", &error),
+            )
         };
         self.finish(kind, response.with("usage", &self.usage), events);
     }
@@ -375,7 +449,12 @@ impl Encoder for ResponseEncoder {
 #[must_use]
 pub fn error_of(response: &Object) -> Option<Object> {
     let cause = response.object("error").unless_empty()?;
-    Some(error("server_error", &cause.text("code"), &cause.text("message"), None))
+    Some(error(
+        "server_error",
+        &cause.text("code"),
+        &cause.text("message"),
+        None,
+    ))
 }
 
 #[cfg(test)]

@@ -28,7 +28,10 @@ pub struct Head {
 }
 
 fn kept_in(input: &TurnInput) -> Object {
-    let message = input.message.as_ref().and_then(|message| message.parse::<Message>().ok());
+    let message = input
+        .message
+        .as_ref()
+        .and_then(|message| message.parse::<Message>().ok());
     RESPONSES.fields_in(message.and_then(|message| message.extra).as_ref())
 }
 
@@ -39,25 +42,42 @@ pub(super) fn first_request(task: &Task) -> Object {
 
 /// Adds `null` for the named fields that an object lacks.
 fn with_nulls(object: Object, names: &[&str]) -> Object {
-    object.or(names.iter().fold(Object::default(), |nulls, name| nulls.with_nullable(name, None)))
+    object.or(names.iter().fold(Object::default(), |nulls, name| {
+        nulls.with_nullable(name, None)
+    }))
 }
 
 fn repeated(options: &Object) -> Object {
     let usual: Object = serde_json::from_str(REPEATED).unwrap_or_default();
-    let given = options.filter(|name| options.has(name) && usual.fields().any(|(known, _)| known == name));
+    let given =
+        options.filter(|name| options.has(name) && usual.fields().any(|(known, _)| known == name));
     let whole_tool = |tool| with_nulls(tool, &["description", "parameters", "strict"]);
-    let tools: Vec<Object> = options.objects("tools").into_iter().map(whole_tool).collect();
-    let reasoning =
-        options.object("reasoning").unless_empty().map(|given| with_nulls(given, &["effort", "summary"]));
-    let text = options.object("text").without(&[]).or(object! { "format": object! { "type": "text" } });
-    object! { "tools": tools, "reasoning": reasoning, "text": text }.or(given).or(usual)
+    let tools: Vec<Object> = options
+        .objects("tools")
+        .into_iter()
+        .map(whole_tool)
+        .collect();
+    let reasoning = options
+        .object("reasoning")
+        .unless_empty()
+        .map(|given| with_nulls(given, &["effort", "summary"]));
+    let text = options
+        .object("text")
+        .without(&[])
+        .or(object! { "format": object! { "type": "text" } });
+    object! { "tools": tools, "reasoning": reasoning, "text": text }
+        .or(given)
+        .or(usual)
 }
 
 impl Head {
     /// `task` has its input, as the client may see it.
     #[must_use]
     pub fn of(task: &Task, number: usize) -> Self {
-        let id = ResponseId { task: task.id, number };
+        let id = ResponseId {
+            task: task.id,
+            number,
+        };
         let input = TurnInput::of_task(task);
         let first = kept_in(&input);
         let previous = match number.checked_sub(1) {
@@ -72,9 +92,21 @@ impl Head {
             "previous_response_id": previous,
             "conversation": first.string("conversation").map(|name| object! { "id": name }),
         };
-        let nullable = ["previous_response_id", "completed_at", "error", "incomplete_details", "usage"];
-        let fields = with_nulls(fields, &nullable).or(repeated(&RESPONSES.fields_in(input.options.as_ref())));
-        Self { id, respondent: respondent_of(task), is_queued: task.status == TaskStatus::Pending, fields }
+        let nullable = [
+            "previous_response_id",
+            "completed_at",
+            "error",
+            "incomplete_details",
+            "usage",
+        ];
+        let fields = with_nulls(fields, &nullable)
+            .or(repeated(&RESPONSES.fields_in(input.options.as_ref())));
+        Self {
+            id,
+            respondent: respondent_of(task),
+            is_queued: task.status == TaskStatus::Pending,
+            fields,
+        }
     }
 
     /// Whether the task has come as far as this response.

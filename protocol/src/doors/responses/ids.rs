@@ -29,7 +29,11 @@ impl ResponseId {
     #[must_use]
     pub fn read(text: &str) -> Option<Self> {
         let (task, rest) = task_in(text.strip_prefix("resp_")?)?;
-        let number = if rest.is_empty() { 0 } else { rest.strip_prefix('_')?.parse().ok()? };
+        let number = if rest.is_empty() {
+            0
+        } else {
+            rest.strip_prefix('_')?.parse().ok()?
+        };
         Some(Self { task, number })
     }
 }
@@ -57,24 +61,55 @@ pub(super) struct IdForm {
 }
 
 /// These are numbered by the seq of their first part.
-pub(super) const MESSAGE: IdForm = IdForm { prefix: "msg", mark: "" };
-pub(super) const REASONING: IdForm = IdForm { prefix: "rs", mark: "" };
+pub(super) const MESSAGE: IdForm = IdForm {
+    prefix: "msg",
+    mark: "",
+};
+pub(super) const REASONING: IdForm = IdForm {
+    prefix: "rs",
+    mark: "",
+};
 /// These are numbered by the index of their question.
-pub(super) const PROMPT: IdForm = IdForm { prefix: "msg", mark: "q" };
-pub(super) const CALL: IdForm = IdForm { prefix: "call", mark: "" };
-pub(super) const CALL_ITEM: IdForm = IdForm { prefix: "fc", mark: "" };
-pub(super) const APPROVAL: IdForm = IdForm { prefix: "mcpr", mark: "" };
+pub(super) const PROMPT: IdForm = IdForm {
+    prefix: "msg",
+    mark: "q",
+};
+pub(super) const CALL: IdForm = IdForm {
+    prefix: "call",
+    mark: "",
+};
+pub(super) const CALL_ITEM: IdForm = IdForm {
+    prefix: "fc",
+    mark: "",
+};
+pub(super) const APPROVAL: IdForm = IdForm {
+    prefix: "mcpr",
+    mark: "",
+};
 
 impl IdForm {
     pub fn write(self, task: TaskId, number: impl fmt::Display) -> String {
-        format!("{}_{}_{}{number}", self.prefix, URL_SAFE_NO_PAD.encode(task.as_bytes()), self.mark)
+        format!(
+            "{}_{}_{}{number}",
+            self.prefix,
+            URL_SAFE_NO_PAD.encode(task.as_bytes()),
+            self.mark
+        )
     }
 
     pub fn read(self, id: &str) -> Option<(TaskId, usize)> {
-        let (task, rest) =
-            id.strip_prefix(self.prefix)?.strip_prefix('_')?.split_at_checked(SHORT_TASK_CHARS)?;
+        let (task, rest) = id
+            .strip_prefix(self.prefix)?
+            .strip_prefix('_')?
+            .split_at_checked(SHORT_TASK_CHARS)?;
         let task = TaskId::from_bytes(URL_SAFE_NO_PAD.decode(task).ok()?.try_into().ok()?);
-        Some((task, rest.strip_prefix('_')?.strip_prefix(self.mark)?.parse().ok()?))
+        Some((
+            task,
+            rest.strip_prefix('_')?
+                .strip_prefix(self.mark)?
+                .parse()
+                .ok()?,
+        ))
     }
 }
 
@@ -91,7 +126,13 @@ mod tests {
         }
         assert_eq!(PROMPT.read(&PROMPT.write(task, 3)), Some((task, 3)));
         assert_eq!(PROMPT.read(&MESSAGE.write(task, 3)), None);
-        for other in ["", "resp_", "resp_é", &format!("resp_{task}_"), &format!("resp_{task}_-1")] {
+        for other in [
+            "",
+            "resp_",
+            "resp_é",
+            &format!("resp_{task}_"),
+            &format!("resp_{task}_-1"),
+        ] {
             assert_eq!(ResponseId::read(other), None, "{other}");
         }
     }

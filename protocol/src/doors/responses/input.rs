@@ -36,7 +36,9 @@ const HOSTED: &[&str] = &[
 /// The refusal of a tool's or an item's `type`.
 pub(super) fn unsupported(kind: &str, served: &str) -> Refusal {
     let named = HOSTED.iter().find(|name| kind.starts_with(**name));
-    let named = named.map(|name| format!(": {name} is not supported")).unwrap_or_default();
+    let named = named
+        .map(|name| format!(": {name} is not supported"))
+        .unwrap_or_default();
     invalid("type", &format!("must be {served}{named}"))
 }
 
@@ -56,7 +58,11 @@ pub(super) fn read_each<T>(
 }
 
 fn message(role: &str, parts: Vec<Part>) -> Message {
-    Message { role: role.into(), parts, ..Message::default() }
+    Message {
+        role: role.into(),
+        parts,
+        ..Message::default()
+    }
 }
 
 /// Results and approvals have the role `tool`.
@@ -71,12 +77,19 @@ fn read_item(item: &Object) -> Result<Message, Refusal> {
     Ok(match &*item.kind() {
         "" | "message" => read_message(item)?,
         "function_call" => {
-            let call = Part::new(PartKind::ToolCall).with("id", &item.required::<String>("call_id")?);
-            let call = call.with("name", &item.required::<String>("name")?).with("done", &true);
-            message("assistant", vec![call.with_text(item.required::<String>("arguments")?)])
+            let call =
+                Part::new(PartKind::ToolCall).with("id", &item.required::<String>("call_id")?);
+            let call = call
+                .with("name", &item.required::<String>("name")?)
+                .with("done", &true);
+            message(
+                "assistant",
+                vec![call.with_text(item.required::<String>("arguments")?)],
+            )
         }
         "function_call_output" => {
-            let result = Part::new(PartKind::ToolResult).with("call", &item.required::<String>("call_id")?);
+            let result =
+                Part::new(PartKind::ToolResult).with("call", &item.required::<String>("call_id")?);
             message("tool", vec![result.with("output", &read_output(item)?)])
         }
         "reasoning" => {
@@ -89,7 +102,10 @@ fn read_item(item: &Object) -> Result<Message, Refusal> {
             let request: String = item.required("approval_request_id")?;
             let answer = Part::new(PartKind::Answer).with("question", &request);
             let answer = answer.with("value", &item.required::<bool>("approve")?);
-            message("tool", vec![answer.with_some("reason", item.optional::<String>("reason")?)])
+            message(
+                "tool",
+                vec![answer.with_some("reason", item.optional::<String>("reason")?)],
+            )
         }
         other => {
             let served = "message, reasoning, function_call, function_call_output, mcp_approval_request or mcp_approval_response";
@@ -102,23 +118,38 @@ fn read_item(item: &Object) -> Result<Message, Refusal> {
 pub(super) fn reasoning_text(item: &Object) -> String {
     let pieces = Some(item.objects("content")).filter(|content| !content.is_empty());
     let pieces = pieces.unwrap_or_else(|| item.objects("summary"));
-    pieces.iter().map(|piece| piece.text("text")).collect::<Vec<_>>().join("\n\n")
+    pieces
+        .iter()
+        .map(|piece| piece.text("text"))
+        .collect::<Vec<_>>()
+        .join("\n\n")
 }
 
 fn read_message(item: &Object) -> Result<Message, Refusal> {
     let role: String = item.required("role")?;
     if !matches!(role.as_str(), "user" | "assistant" | "system" | "developer") {
-        return Err(invalid("role", "must be `user`, `assistant`, `system` or `developer`"));
+        return Err(invalid(
+            "role",
+            "must be `user`, `assistant`, `system` or `developer`",
+        ));
     }
     let mut parts = match item.string("content") {
         Some(text) => vec![Part::of_text(text)],
         None => read_each(item, "content", read_content)?,
     };
     if role == "assistant" {
-        parts = parts.into_iter().map(|part| RESPONSES.with_extra(part, item.only(&["phase"]))).collect();
+        parts = parts
+            .into_iter()
+            .map(|part| RESPONSES.with_extra(part, item.only(&["phase"])))
+            .collect();
     }
-    let id = item.string("id").filter(|id| role == "assistant" && PROMPT.read(id).is_some());
-    Ok(Message { id, ..message(&role, parts) })
+    let id = item
+        .string("id")
+        .filter(|id| role == "assistant" && PROMPT.read(id).is_some());
+    Ok(Message {
+        id,
+        ..message(&role, parts)
+    })
 }
 
 /// A result is text, unless it has images or files.
@@ -127,9 +158,15 @@ fn read_output(item: &Object) -> Result<Json, Refusal> {
         return Ok(Json::of(&text));
     }
     let content = item.list("output").ok().filter(|_| item.has("output"));
-    let content = content.ok_or_else(|| invalid("output", "must be a string, or a list of content parts"))?;
+    let content =
+        content.ok_or_else(|| invalid("output", "must be a string, or a list of content parts"))?;
     if content.iter().all(|piece| piece.kind() == "input_text") {
-        return Ok(Json::of(&content.iter().map(|piece| piece.text("text")).collect::<String>()));
+        return Ok(Json::of(
+            &content
+                .iter()
+                .map(|piece| piece.text("text"))
+                .collect::<String>(),
+        ));
     }
     Ok(item.json("output"))
 }
@@ -141,7 +178,9 @@ fn read_content(content: &Object) -> Result<Part, Refusal> {
         "input_image" => {
             let url = reference_in(content)?.map_or_else(|| content.required("image_url"), Ok)?;
             let media_type = inline_type(&url).unwrap_or_else(|| "image/*".into());
-            let detail = content.only(&["detail"]).filter(|_| content.text("detail") != "auto");
+            let detail = content
+                .only(&["detail"])
+                .filter(|_| content.text("detail") != "auto");
             Ok(OPENAI.with_extra(file_part(&url, Some(media_type), None), detail))
         }
         "input_file" => read_file(content),
@@ -156,8 +195,15 @@ fn read_file(content: &Object) -> Result<Part, Refusal> {
     let name = content.optional::<String>("filename")?;
     let is_pdf = |path: &str| path.to_ascii_lowercase().ends_with(".pdf");
     let address = reference_in(content)?.or(content.optional("file_url")?);
-    let path = address.as_deref().and_then(|url| url.split(['?', '#']).next());
-    let guessed = name.as_deref().into_iter().chain(path).any(is_pdf).then_some(PDF);
+    let path = address
+        .as_deref()
+        .and_then(|url| url.split(['?', '#']).next());
+    let guessed = name
+        .as_deref()
+        .into_iter()
+        .chain(path)
+        .any(is_pdf)
+        .then_some(PDF);
     let url = match address {
         Some(url) => url,
         None => match content.required::<String>("file_data")? {
@@ -166,13 +212,28 @@ fn read_file(content: &Object) -> Result<Part, Refusal> {
             base64 => format!("data:{};base64,{base64}", guessed.unwrap_or(UNKNOWN_TYPE)),
         },
     };
-    Ok(file_part(&url, inline_type(&url).or(guessed.map(str::to_owned)), name))
+    Ok(file_part(
+        &url,
+        inline_type(&url).or(guessed.map(str::to_owned)),
+        name,
+    ))
 }
 
 fn reference_in(content: &Object) -> Result<Option<String>, Refusal> {
-    let Some(id) = content.optional::<String>("file_id")? else { return Ok(None) };
-    let reference = id.parse::<FileId>().ok().map(Reference::to).or_else(|| Reference::parse(&id));
-    let refused = || invalid("file_id", "must be the id of a file from POST /api/v1/files");
+    let Some(id) = content.optional::<String>("file_id")? else {
+        return Ok(None);
+    };
+    let reference = id
+        .parse::<FileId>()
+        .ok()
+        .map(Reference::to)
+        .or_else(|| Reference::parse(&id));
+    let refused = || {
+        invalid(
+            "file_id",
+            "must be the id of a file from POST /api/v1/files",
+        )
+    };
     Ok(Some(reference.ok_or_else(refused)?.to_string()))
 }
 
@@ -192,14 +253,27 @@ pub(super) fn as_context(messages: &[Message]) -> Result<Vec<Message>, Refusal> 
     let mut calls = HashSet::new();
     let mut context: Vec<Message> = Vec::new();
     for (place, sent) in messages.iter().enumerate() {
-        let parts: Vec<Part> =
-            sent.parts.iter().filter(|part| part.kind != PartKind::Answer).cloned().collect();
+        let parts: Vec<Part> = sent
+            .parts
+            .iter()
+            .filter(|part| part.kind != PartKind::Answer)
+            .cloned()
+            .collect();
         calls.extend(parts.iter().filter_map(|part| part.string("id")));
-        if parts.iter().filter_map(|part| part.string("call")).any(|call| !calls.contains(&call)) {
-            let message = "must match an earlier `function_call` in `input` or in the previous response";
+        if parts
+            .iter()
+            .filter_map(|part| part.string("call"))
+            .any(|call| !calls.contains(&call))
+        {
+            let message =
+                "must match an earlier `function_call` in `input` or in the previous response";
             return Err(invalid(&format!("input[{place}].call_id"), message));
         }
-        let role = if sent.role == "tool" { "assistant" } else { &sent.role };
+        let role = if sent.role == "tool" {
+            "assistant"
+        } else {
+            &sent.role
+        };
         match context.last_mut() {
             Some(last) if role == "assistant" && last.role == role => last.parts.extend(parts),
             _ if parts.is_empty() => {}

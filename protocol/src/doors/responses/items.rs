@@ -40,19 +40,29 @@ impl Growing {
         let item = object! { "id": self.id, "status": status, "phase": self.phase };
         match self.content {
             Content::Reasoning => item.with("type", "reasoning").with("summary", pieces),
-            _ => item.with("type", "message").with("role", "assistant").with("content", pieces),
+            _ => item
+                .with("type", "message")
+                .with("role", "assistant")
+                .with("content", pieces),
         }
     }
 
     fn event(&self, subject: &str, change: &str) -> Object {
-        let place = if self.content == Content::Reasoning { "summary_index" } else { "content_index" };
+        let place = if self.content == Content::Reasoning {
+            "summary_index"
+        } else {
+            "content_index"
+        };
         object! { "type": format!("response.{subject}.{change}"), "item_id": self.id, "output_index": self.index }
             .with(place, &0)
     }
 
     fn piece_event(&self, change: &str) -> Object {
-        let subject =
-            if self.content == Content::Reasoning { "reasoning_summary_part" } else { "content_part" };
+        let subject = if self.content == Content::Reasoning {
+            "reasoning_summary_part"
+        } else {
+            "content_part"
+        };
         self.event(subject, change).with("part", &self.piece())
     }
 
@@ -81,7 +91,12 @@ pub(super) struct Items {
 
 impl Items {
     pub fn starting_at(first_number: u64) -> Self {
-        Self { next_number: 0, first_number, done: Vec::new(), ids: HashSet::new() }
+        Self {
+            next_number: 0,
+            first_number,
+            done: Vec::new(),
+            ids: HashSet::new(),
+        }
     }
 
     /// Whether the client gets the next event.
@@ -109,7 +124,11 @@ impl Items {
     ) -> Growing {
         let index = self.done.len();
         self.done.push(None);
-        let id = if self.ids.insert(id.clone()) { id } else { format!("{id}-{index}") };
+        let id = if self.ids.insert(id.clone()) {
+            id
+        } else {
+            format!("{id}-{index}")
+        };
         let item = Growing {
             content,
             id,
@@ -119,7 +138,9 @@ impl Items {
             part_start: 0,
             annotations: Vec::new(),
         };
-        self.emit(events, || item_event("added", index, &item.item("in_progress", &[])));
+        self.emit(events, || {
+            item_event("added", index, &item.item("in_progress", &[]))
+        });
         self.emit(events, || item.piece_event("added"));
         item
     }
@@ -130,13 +151,20 @@ impl Items {
     }
 
     pub fn annotate(&mut self, item: &mut Growing, annotation: Object, events: &mut Vec<Object>) {
-        let fields = object! { "annotation_index": item.annotations.len(), "annotation": annotation };
-        self.emit(events, || item.event("output_text.annotation", "added").or(fields));
+        let fields =
+            object! { "annotation_index": item.annotations.len(), "annotation": annotation };
+        self.emit(events, || {
+            item.event("output_text.annotation", "added").or(fields)
+        });
         item.annotations.push(annotation);
     }
 
     pub fn close(&mut self, item: &Growing, status: &str, events: &mut Vec<Object>) {
-        let field = if item.content == Content::Refusal { "refusal" } else { "text" };
+        let field = if item.content == Content::Refusal {
+            "refusal"
+        } else {
+            "text"
+        };
         self.emit(events, || item.text_event("done").with(field, &item.text));
         self.emit(events, || item.piece_event("done"));
         let whole = item.item(status, &[item.piece()]);
@@ -146,7 +174,9 @@ impl Items {
 
     /// Closes an item as empty. Its text gets no last event, at which Python's client would parse it.
     pub fn take_back(&mut self, item: &Growing, events: &mut Vec<Object>) {
-        self.emit(events, || item_event("done", item.index, &item.item("incomplete", &[])));
+        self.emit(events, || {
+            item_event("done", item.index, &item.item("incomplete", &[]))
+        });
     }
 
     /// Leaves a closed item out of the response's output.
@@ -158,14 +188,21 @@ impl Items {
     pub fn add(&mut self, item: Object, events: &mut Vec<Object>) {
         let index = self.done.len();
         if item.kind() == "function_call" {
-            let begun = item.clone().with("arguments", "").with("status", "in_progress");
+            let begun = item
+                .clone()
+                .with("arguments", "")
+                .with("status", "in_progress");
             let event = |change: &str| {
                 let kind = format!("response.function_call_arguments.{change}");
                 object! { "type": kind, "item_id": item.json("id"), "output_index": index }
             };
             self.emit(events, || item_event("added", index, &begun));
-            self.emit(events, || event("delta").with("delta", &item.json("arguments")));
-            self.emit(events, || event("done").or(item.only(&["name", "arguments"])));
+            self.emit(events, || {
+                event("delta").with("delta", &item.json("arguments"))
+            });
+            self.emit(events, || {
+                event("done").or(item.only(&["name", "arguments"]))
+            });
         } else {
             self.emit(events, || item_event("added", index, &item));
         }

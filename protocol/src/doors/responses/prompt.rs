@@ -20,7 +20,15 @@ pub(super) const REASONING_ITEMS: &str = "reasoning_items";
 /// The field of a call with the items that are sent in place of the call and its result.
 const ITEMS: &str = "responses_items";
 /// The fields of a result's content. A `file_id` would name a file in the operator's account.
-const OF_CONTENT: &[&str] = &["type", "text", "image_url", "detail", "file_data", "file_url", "filename"];
+const OF_CONTENT: &[&str] = &[
+    "type",
+    "text",
+    "image_url",
+    "detail",
+    "file_data",
+    "file_url",
+    "filename",
+];
 
 pub(super) fn input(mut history: Vec<Message>, claimed: &Claimed) -> Vec<Object> {
     for message in &mut history {
@@ -28,7 +36,11 @@ pub(super) fn input(mut history: Vec<Message>, claimed: &Claimed) -> Vec<Object>
             answer_approvals(&mut message.parts);
         } else if message.role == "user" {
             message.parts.iter_mut().for_each(keep_linked_pdf);
-            message.parts.iter_mut().filter(|_| claimed.is_of_end_user).for_each(hide_providers_file);
+            message
+                .parts
+                .iter_mut()
+                .filter(|_| claimed.is_of_end_user)
+                .for_each(hide_providers_file);
         }
     }
     let mut items = Vec::new();
@@ -43,7 +55,12 @@ pub(super) fn input(mut history: Vec<Message>, claimed: &Claimed) -> Vec<Object>
             }
             continue;
         }
-        items.extend(message.objects(REASONING_ITEMS).into_iter().filter(|item| item.kind() == "reasoning"));
+        items.extend(
+            message
+                .objects(REASONING_ITEMS)
+                .into_iter()
+                .filter(|item| item.kind() == "reasoning"),
+        );
         items.extend(message_items(&message));
         for call in message.objects("tool_calls") {
             if call.has(ITEMS) {
@@ -62,14 +79,19 @@ pub(super) fn input(mut history: Vec<Message>, claimed: &Claimed) -> Vec<Object>
 
 /// An end user must not name a file in the operator's account.
 fn hide_providers_file(part: &mut Part) {
-    if OPENAI.event(part).is_some_and(|item| item.object("file").has("file_id")) {
+    if OPENAI
+        .event(part)
+        .is_some_and(|item| item.object("file").has("file_id"))
+    {
         *part = Part::of_text("[File of the model's provider, not shown]".into());
     }
 }
 
 /// Unlike chat completions, this protocol takes a PDF by its address.
 fn keep_linked_pdf(part: &mut Part) {
-    let file = Some(&*part).filter(|part| part.kind == PartKind::File).map(File::of);
+    let file = Some(&*part)
+        .filter(|part| part.kind == PartKind::File)
+        .map(File::of);
     if let Some(file) = file.filter(|file| file.media_type == PDF && file.is_on_web()) {
         *part = OPENAI.raw(&object! { "type": "file", "file": object! { "file_data": file.url } });
     }
@@ -84,43 +106,68 @@ fn answer_approvals(parts: &mut [Part]) {
         .collect();
     for place in 0..parts.len() {
         let answer = &parts[place];
-        let id = answer.string("question").and_then(|question| calls.get(&question));
-        let Some(id) = id.filter(|id| answer.kind == PartKind::Answer && open.contains(id)) else { continue };
+        let id = answer
+            .string("question")
+            .and_then(|question| calls.get(&question));
+        let Some(id) = id.filter(|id| answer.kind == PartKind::Answer && open.contains(id)) else {
+            continue;
+        };
         let verdict = object! { "type": "mcp_approval_response", "approve": answer.is("value"), "reason": answer.get("reason") };
         let is_meant =
             |part: &Part| part.kind == PartKind::ToolCall && part.string("id").as_ref() == Some(id);
-        let Some(call) = parts[..place].iter().rposition(is_meant) else { continue };
-        let Some(request) = RESPONSES.extra(&parts[call]).object(APPROVAL_REQUEST).unless_empty() else {
+        let Some(call) = parts[..place].iter().rposition(is_meant) else {
             continue;
         };
-        let items = [request.clone(), verdict.with("approval_request_id", &request.json("id"))];
+        let Some(request) = RESPONSES
+            .extra(&parts[call])
+            .object(APPROVAL_REQUEST)
+            .unless_empty()
+        else {
+            continue;
+        };
+        let items = [
+            request.clone(),
+            verdict.with("approval_request_id", &request.json("id")),
+        ];
         parts[call] = OPENAI.with_extra(parts[call].clone(), Object::default().with(ITEMS, &items));
         // A call without a result would be left out.
-        parts[place] = Part::new(PartKind::ToolResult).with("call", id).with("output", "");
+        parts[place] = Part::new(PartKind::ToolResult)
+            .with("call", id)
+            .with("output", "");
     }
 }
 
 /// A result's text, or its content if a client of this protocol has returned images or files.
 fn output(result: &Object) -> Json {
     let pieces = serde_json::from_str::<Vec<Object>>(&result.text("content")).unwrap_or_default();
-    let is_content = |piece: &Object| matches!(&*piece.kind(), "input_text" | "input_image" | "input_file");
+    let is_content =
+        |piece: &Object| matches!(&*piece.kind(), "input_text" | "input_image" | "input_file");
     if pieces.is_empty() || !pieces.iter().all(is_content) {
         return result.json("content");
     }
-    Json::of(&pieces.iter().map(|piece| piece.only(OF_CONTENT)).collect::<Vec<_>>())
+    Json::of(
+        &pieces
+            .iter()
+            .map(|piece| piece.only(OF_CONTENT))
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// An assistant's reply becomes one item for each phase.
 fn message_items(message: &Object) -> Vec<Object> {
-    let item =
-        |content: &Json| object! { "type": "message", "role": message.json("role"), "content": content };
+    let item = |content: &Json| object! { "type": "message", "role": message.json("role"), "content": content };
     let pieces = message.objects("content");
     if pieces.is_empty() {
         message.get("content").map(item).into_iter().collect()
     } else if message.text("role") == "assistant" {
-        pieces.iter().map(|text| item(&text.json("text")).with("phase", &text.get("phase"))).collect()
+        pieces
+            .iter()
+            .map(|text| item(&text.json("text")).with("phase", &text.get("phase")))
+            .collect()
     } else {
-        vec![item(&Json::of(&pieces.into_iter().map(piece).collect::<Vec<_>>()))]
+        vec![item(&Json::of(
+            &pieces.into_iter().map(piece).collect::<Vec<_>>(),
+        ))]
     }
 }
 

@@ -38,12 +38,23 @@ struct Reference {
 impl Reference {
     fn read(place: usize, id: &str) -> Option<Self> {
         // A stream adds a suffix to the id of an item that it begins again.
-        let suffixed = id.rsplit_once('-').filter(|(_, suffix)| suffix.parse::<usize>().is_ok());
+        let suffixed = id
+            .rsplit_once('-')
+            .filter(|(_, suffix)| suffix.parse::<usize>().is_ok());
         let id = suffixed.map_or(id, |(id, _)| id);
         let of_part = MESSAGE.read(id).or_else(|| REASONING.read(id));
-        let (task, number) =
-            of_part.or_else(|| [PROMPT, CALL_ITEM, APPROVAL].into_iter().find_map(|form| form.read(id)))?;
-        Some(Self { place, id: id.to_owned(), task, number, is_question: of_part.is_none() })
+        let (task, number) = of_part.or_else(|| {
+            [PROMPT, CALL_ITEM, APPROVAL]
+                .into_iter()
+                .find_map(|form| form.read(id))
+        })?;
+        Some(Self {
+            place,
+            id: id.to_owned(),
+            task,
+            number,
+            is_question: of_part.is_none(),
+        })
     }
 
     /// The number of the task's response that has the item.
@@ -73,8 +84,13 @@ impl References {
     pub fn find(body: &Object) -> Result<Option<Self>, Refusal> {
         let input = body.objects("input");
         let mut unresolved = Vec::new();
-        for (place, item) in input.iter().enumerate().filter(|(_, item)| is_reference(item)) {
-            unresolved.push(Reference::read(place, &item.text("id")).ok_or_else(|| not_found(place))?);
+        for (place, item) in input
+            .iter()
+            .enumerate()
+            .filter(|(_, item)| is_reference(item))
+        {
+            unresolved
+                .push(Reference::read(place, &item.text("id")).ok_or_else(|| not_found(place))?);
         }
         if unresolved.len() > REFERENCES_MAX {
             return Err(invalid(
@@ -82,25 +98,35 @@ impl References {
                 &format!("must have at most {REFERENCES_MAX} item references. {ADVICE}"),
             ));
         }
-        Ok((!unresolved.is_empty()).then_some(Self { input, unresolved, added_bytes: 0 }))
+        Ok((!unresolved.is_empty()).then_some(Self {
+            input,
+            unresolved,
+            added_bytes: 0,
+        }))
     }
 
     /// The next task to pass to [`Self::resolve`], and the error to return if the client cannot read that task.
     #[must_use]
     pub fn next_task(&self) -> Option<(TaskId, Refusal)> {
-        self.unresolved.first().map(|reference| (reference.task, not_found(reference.place)))
+        self.unresolved
+            .first()
+            .map(|reference| (reference.task, not_found(reference.place)))
     }
 
     /// Replaces all references to one task.
     pub fn resolve(&mut self, task: &Task, output: &Output) -> Result<(), Refusal> {
         let rounds = rounds_in(output.parts(), respondent_of(task));
         let mut responses: HashMap<usize, Vec<Object>> = HashMap::new();
-        let own: Vec<Reference> =
-            self.unresolved.extract_if(.., |reference| reference.task == task.id).collect();
+        let own: Vec<Reference> = self
+            .unresolved
+            .extract_if(.., |reference| reference.task == task.id)
+            .collect();
         for reference in own {
             let number = reference.response_number(&rounds);
             let items = responses.entry(number).or_insert_with(|| {
-                ResponseEncoder::silent(Head::of(task, number)).whole(output).objects("output")
+                ResponseEncoder::silent(Head::of(task, number))
+                    .whole(output)
+                    .objects("output")
             });
             let item = match items.iter().find(|item| item.text("id") == reference.id) {
                 Some(item) => item.clone(),

@@ -20,8 +20,14 @@ use crate::tasks::record::Task;
 pub(super) const SYSTEM_TEXTS: &str = "muster_system_messages";
 
 /// The fields of a request that are no options.
-pub(super) const REQUEST_FIELDS: &[&str] =
-    &["model", "input", "stream", "stream_options", "previous_response_id", "conversation"];
+pub(super) const REQUEST_FIELDS: &[&str] = &[
+    "model",
+    "input",
+    "stream",
+    "stream_options",
+    "previous_response_id",
+    "conversation",
+];
 
 pub struct Request {
     pub model: String,
@@ -37,7 +43,11 @@ pub struct Request {
 
 #[must_use]
 pub fn no_such_previous() -> Refusal {
-    Refusal::field(ErrorCode::NotFound, "previous_response_id", "must be the id of one of your responses")
+    Refusal::field(
+        ErrorCode::NotFound,
+        "previous_response_id",
+        "must be the id of one of your responses",
+    )
 }
 
 #[must_use]
@@ -69,9 +79,15 @@ fn read_options(body: &Object) -> Result<Object, Refusal> {
     }
     body.optional::<String>("instructions")?;
     body.optional::<bool>("store")?;
-    let tools: Vec<Object> = read_each(body, "tools", read_tool)?.into_iter().flatten().collect();
+    let tools: Vec<Object> = read_each(body, "tools", read_tool)?
+        .into_iter()
+        .flatten()
+        .collect();
     let tools = Some(tools).filter(|tools| !tools.is_empty());
-    Ok(body.without(REQUEST_FIELDS).without(&["tools"]).with("tools", &tools))
+    Ok(body
+        .without(REQUEST_FIELDS)
+        .without(&["tools"])
+        .with("tools", &tools))
 }
 
 impl Request {
@@ -83,8 +99,12 @@ impl Request {
             return Err(invalid("input", "must be a string or a non-empty list"));
         }
         let previous = body.optional::<String>("previous_response_id")?;
-        let previous = previous.map(|id| ResponseId::read(&id).ok_or_else(no_such_previous)).transpose()?;
-        let conversation = body.string("conversation").or_else(|| body.object("conversation").string("id"));
+        let previous = previous
+            .map(|id| ResponseId::read(&id).ok_or_else(no_such_previous))
+            .transpose()?;
+        let conversation = body
+            .string("conversation")
+            .or_else(|| body.object("conversation").string("id"));
         if body.has("conversation") && conversation.is_none() {
             return Err(invalid(
                 "conversation",
@@ -92,7 +112,10 @@ impl Request {
             ));
         }
         if previous.is_some() && conversation.is_some() {
-            return Err(invalid("conversation", "cannot be combined with `previous_response_id`"));
+            return Err(invalid(
+                "conversation",
+                "cannot be combined with `previous_response_id`",
+            ));
         }
         Ok(Self {
             model,
@@ -107,16 +130,26 @@ impl Request {
 
     /// The parts that name a stored file, newest first. The request does not say their media types.
     pub fn named_files(&mut self) -> Vec<(FileId, &mut Part)> {
-        let parts = self.messages.iter_mut().rev().flat_map(|message| &mut message.parts);
-        let named = |part: &Part| Reference::in_part(part).filter(|reference| reference.inline.is_none());
-        parts.filter_map(|part| Some((named(part)?.file, part))).collect()
+        let parts = self
+            .messages
+            .iter_mut()
+            .rev()
+            .flat_map(|message| &mut message.parts);
+        let named =
+            |part: &Part| Reference::in_part(part).filter(|reference| reference.inline.is_none());
+        parts
+            .filter_map(|part| Some((named(part)?.file, part)))
+            .collect()
     }
 
     /// Whether a request that names no conversation begins one. A client that sends its history would begin one each time.
     #[must_use]
     pub fn begins_conversation(&self) -> bool {
         self.options.json("store").as_str() != "false"
-            && self.messages.iter().all(|message| message.role != "assistant")
+            && self
+                .messages
+                .iter()
+                .all(|message| message.role != "assistant")
     }
 
     /// What a task's message keeps of the request. Unlike the options, no later request replaces it.
@@ -136,7 +169,9 @@ impl Request {
         let messages = as_context(&self.messages)?;
         let (mut message, context) =
             turn_of(&messages, is_trusted).ok_or_else(|| invalid("input", ENDS_WRONGLY))?;
-        message.extra = Some(Json::of(&Object::of(message.extra.as_ref()).with(RESPONSES.0, &self.extra())));
+        message.extra = Some(Json::of(
+            &Object::of(message.extra.as_ref()).with(RESPONSES.0, &self.extra()),
+        ));
         Ok(message.turn(RESPONSES.wrap(self.options.clone()), context))
     }
 
@@ -151,22 +186,40 @@ impl Request {
     #[must_use]
     pub fn options_for_answers(&self, is_trusted: bool, task: &Task) -> Object {
         let earlier = RESPONSES.fields_in(TurnInput::of_task(task).options.as_ref());
-        let texts =
-            earlier.json(SYSTEM_TEXTS).parse().ok().filter(|_| is_trusted && !task.has_end_users_options());
+        let texts = earlier
+            .json(SYSTEM_TEXTS)
+            .parse()
+            .ok()
+            .filter(|_| is_trusted && !task.has_end_users_options());
         self.with_system_texts(is_trusted, texts.unwrap_or_default())
     }
 
     fn with_system_texts(&self, is_trusted: bool, mut texts: Vec<String>) -> Object {
-        let system = self.messages.iter().filter(|message| is_trusted && message.is_system());
-        texts.extend(system.map(|message| message.parts.iter().map(Part::text).collect::<String>()));
-        let all: Vec<String> = self.options.string("instructions").into_iter().chain(texts.clone()).collect();
-        let options = self.options.clone().with("instructions", &(!all.is_empty()).then(|| all.join("\n\n")));
+        let system = self
+            .messages
+            .iter()
+            .filter(|message| is_trusted && message.is_system());
+        texts
+            .extend(system.map(|message| message.parts.iter().map(Part::text).collect::<String>()));
+        let all: Vec<String> = self
+            .options
+            .string("instructions")
+            .into_iter()
+            .chain(texts.clone())
+            .collect();
+        let options = self
+            .options
+            .clone()
+            .with("instructions", &(!all.is_empty()).then(|| all.join("\n\n")));
         options.with(SYSTEM_TEXTS, &(!texts.is_empty()).then_some(texts))
     }
 
     /// The user's messages as one.
     pub(super) fn said(&self) -> Vec<Part> {
-        let sent = self.messages.iter().filter(|message| message.role == "user");
+        let sent = self
+            .messages
+            .iter()
+            .filter(|message| message.role == "user");
         let each: Vec<Vec<Part>> = sent.map(|message| message.parts.clone()).collect();
         each.join(&Part::of_text("\n\n".into()))
     }
@@ -174,10 +227,19 @@ impl Request {
     /// The turn for a request that adds to a history. `lone` is the previous task, if that is in no conversation.
     #[must_use]
     pub fn later_turn(&self, is_trusted: bool, lone: Option<Turn>) -> TurnRequest {
-        let earlier = lone.into_iter().flat_map(Turn::into_messages).filter(|message| !is_copy(message));
-        let message =
-            Message { parts: self.said(), extra: RESPONSES.wrap(self.extra()), ..Message::default() };
-        message.turn(RESPONSES.wrap(self.later_options(is_trusted)), &earlier.collect::<Vec<_>>())
+        let earlier = lone
+            .into_iter()
+            .flat_map(Turn::into_messages)
+            .filter(|message| !is_copy(message));
+        let message = Message {
+            parts: self.said(),
+            extra: RESPONSES.wrap(self.extra()),
+            ..Message::default()
+        };
+        message.turn(
+            RESPONSES.wrap(self.later_options(is_trusted)),
+            &earlier.collect::<Vec<_>>(),
+        )
     }
 }
 

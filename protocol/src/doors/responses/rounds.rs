@@ -30,7 +30,10 @@ pub(super) struct Asked<'a> {
 impl Asked<'_> {
     /// The question in words.
     pub fn prompt(&self) -> String {
-        prompts(slice::from_ref(&self.question), self.call.map(slice::from_ref).unwrap_or_default())
+        prompts(
+            slice::from_ref(&self.question),
+            self.call.map(slice::from_ref).unwrap_or_default(),
+        )
     }
 }
 
@@ -43,7 +46,11 @@ pub(super) struct Round<'a> {
 
 /// Whose questions a task's responses show. A response for a user goes on while the task waits for the app's staff.
 pub(super) const fn respondent_of(task: &Task) -> Respondent {
-    if task.external_client.is_some() { Respondent::Client } else { Respondent::Owner }
+    if task.external_client.is_some() {
+        Respondent::Client
+    } else {
+        Respondent::Owner
+    }
 }
 
 fn form_of(question: &Question) -> Form {
@@ -66,15 +73,29 @@ pub(super) fn rounds_in(parts: &[Part], respondent: Respondent) -> Vec<Round<'_>
         let questions = asked_in(part);
         let first = count;
         count += questions.len();
-        let admitted = questions.into_iter().zip(first..).filter(|(question, _)| question.admits(respondent));
+        let admitted = questions
+            .into_iter()
+            .zip(first..)
+            .filter(|(question, _)| question.admits(respondent));
         let all = admitted.map(|(question, index)| {
             let call = own_call(&question).and_then(|id| calls.get(id)).copied();
-            Asked { index, form: form_of(&question), question, call }
+            Asked {
+                index,
+                form: form_of(&question),
+                question,
+                call,
+            }
         });
-        let (prompted, together): (Vec<_>, Vec<_>) = all.partition(|asked| asked.form == Form::Prompt);
-        let groups = [together].into_iter().chain(prompted.into_iter().map(|asked| vec![asked]));
+        let (prompted, together): (Vec<_>, Vec<_>) =
+            all.partition(|asked| asked.form == Form::Prompt);
+        let groups = [together]
+            .into_iter()
+            .chain(prompted.into_iter().map(|asked| vec![asked]));
         let groups = groups.filter(|asked| !asked.is_empty());
-        rounds.extend(groups.map(|asked| Round { seq: seq_of(part), asked }));
+        rounds.extend(groups.map(|asked| Round {
+            seq: seq_of(part),
+            asked,
+        }));
     }
     rounds
 }

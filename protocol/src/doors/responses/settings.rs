@@ -28,7 +28,10 @@ fn unless_empty(tools: Vec<Object>) -> Option<Vec<Object>> {
 }
 
 fn functions(options: &Object) -> impl Iterator<Item = Object> + use<> {
-    options.objects("tools").into_iter().filter(|tool| tool.kind() == "function")
+    options
+        .objects("tools")
+        .into_iter()
+        .filter(|tool| tool.kind() == "function")
 }
 
 /// The options of this protocol that may reach a server. An end user's tools are only those that the client runs.
@@ -37,13 +40,20 @@ pub fn of_client(claimed: &Claimed) -> Object {
     if !claimed.is_of_end_user {
         return options;
     }
-    let options = if claimed.end_user_fields.is_some() { options } else { options.only(OPEN) };
-    options.without(&["tools"]).with("tools", &unless_empty(functions(&options).collect()))
+    let options = if claimed.end_user_fields.is_some() {
+        options
+    } else {
+        options.only(OPEN)
+    };
+    options
+        .without(&["tools"])
+        .with("tools", &unless_empty(functions(&options).collect()))
 }
 
 /// Chat completions have the fields of a tool, a choice or a format one level down, under the name of its type.
 fn nested(flat: &Object) -> Object {
-    flat.only(&["type"]).with(&flat.kind(), &flat.without(&["type"]).unless_empty())
+    flat.only(&["type"])
+        .with(&flat.kind(), &flat.without(&["type"]).unless_empty())
 }
 
 fn flattened(nested: &Object) -> Object {
@@ -52,7 +62,10 @@ fn flattened(nested: &Object) -> Object {
 
 fn tool_choice(options: &Object, convert: fn(&Object) -> Object) -> Json {
     let named = options.object("tool_choice").unless_empty();
-    named.map_or_else(|| options.json("tool_choice"), |choice| Json::of(&convert(&choice)))
+    named.map_or_else(
+        || options.json("tool_choice"),
+        |choice| Json::of(&convert(&choice)),
+    )
 }
 
 /// Without `instructions`, which become a message.

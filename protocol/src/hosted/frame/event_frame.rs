@@ -69,14 +69,23 @@ struct EventFrame<'a> {
 #[must_use]
 pub fn event(i: u64, n: u64, client: Option<(u64, &Profile)>, event: &Event, again: bool) -> Json {
     let c = client.map(|(client, _)| client);
-    let mut frame = EventFrame { i, n, c, again, ..EventFrame::default() };
+    let mut frame = EventFrame {
+        i,
+        n,
+        c,
+        again,
+        ..EventFrame::default()
+    };
     match event {
         Event::Connect(headers) => {
             frame.t = "connect";
             frame.headers = Some(headers);
             if let Some((_, profile)) = client {
-                (frame.id, frame.url, frame.caller) =
-                    (Some(&*profile.id), Some(&*profile.url), profile.caller.as_deref());
+                (frame.id, frame.url, frame.caller) = (
+                    Some(&*profile.id),
+                    Some(&*profile.url),
+                    profile.caller.as_deref(),
+                );
             }
         }
         Event::Message(body) => {
@@ -92,7 +101,13 @@ pub fn event(i: u64, n: u64, client: Option<(u64, &Profile)>, event: &Event, aga
             frame.method = Some(method);
             frame.args = Some(args);
         }
-        Event::AgentCall { from, level, method, args, clone } => {
+        Event::AgentCall {
+            from,
+            level,
+            method,
+            args,
+            clone,
+        } => {
             frame.clone = clone.as_deref();
             frame.t = "call";
             (frame.from, frame.level) = (Some(from.as_str()), Some(*level));
@@ -101,7 +116,10 @@ pub fn event(i: u64, n: u64, client: Option<(u64, &Profile)>, event: &Event, aga
         Event::Timer(firing) => {
             frame.t = "timer";
             (frame.entry, frame.next_at) = (Some(&firing.timer), firing.next_at);
-            (frame.attempt, frame.last) = (Some(firing.attempt), firing.attempt >= firing.timer.attempts);
+            (frame.attempt, frame.last) = (
+                Some(firing.attempt),
+                firing.attempt >= firing.timer.attempts,
+            );
         }
         Event::Task(task) => (frame.t, frame.task) = ("task", Some(task)),
         Event::Notice(event, payload) => {

@@ -58,7 +58,13 @@ pub(super) fn read(text: &str, sizes: Sizes) -> HostRequest {
 
 fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
     let flat: Flat = serde_json::from_str(text).map_err(|error| error.to_string())?;
-    let Flat { method, url, headers, props, .. } = flat;
+    let Flat {
+        method,
+        url,
+        headers,
+        props,
+        ..
+    } = flat;
     let level = flat.level.max(1);
     if flat.id.as_ref().is_some_and(|id| id.contains('\0')) {
         return Err("a timer's name must not contain U+0000".into());
@@ -66,13 +72,28 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
     let event = match flat.what.as_str() {
         "wake" => Event::Wake,
         "call" => {
-            let args =
-                flat.args.filter(|args| args.as_bytes().starts_with(b"[")).ok_or("`args` must be a list")?;
-            Event::AgentCall { from: SmolStr::default(), level, method, args, clone: flat.clone }
+            let args = flat
+                .args
+                .filter(|args| args.as_bytes().starts_with(b"["))
+                .ok_or("`args` must be a list")?;
+            Event::AgentCall {
+                from: SmolStr::default(),
+                level,
+                method,
+                args,
+                clone: flat.clone,
+            }
         }
         "request" => {
             let body = body(flat.text, flat.b64)?.unwrap_or_default();
-            Event::Request(Box::new(Request { method, url, headers, body, caller: None, level: Some(level) }))
+            Event::Request(Box::new(Request {
+                method,
+                url,
+                headers,
+                body,
+                caller: None,
+                level: Some(level),
+            }))
         }
         "schedule" => {
             let wish = serde_json::from_str(text).map_err(|error| error.to_string())?;
@@ -80,19 +101,29 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
         }
         "schedules" => return Ok(HostRequest::Store(Command::Schedules(flat.id, flat.skip))),
         "cancel" => {
-            return Ok(HostRequest::Store(Command::Cancel(
-                flat.id.ok_or("the field `id` is missing from the frame that the host sent")?,
-            )));
+            return Ok(HostRequest::Store(Command::Cancel(flat.id.ok_or(
+                "the field `id` is missing from the frame that the host sent",
+            )?)));
         }
         "sync" => return Ok(HostRequest::Sync),
         "delete" => return Ok(HostRequest::Store(Command::Delete)),
-        other => return Err(format!("the server does not support the request type {other:.100}")),
+        other => {
+            return Err(format!(
+                "the server does not support the request type {other:.100}"
+            ));
+        }
     };
     if level > LEVELS_MAX {
-        return Err(format!("calls between agents can be nested at most {LEVELS_MAX} levels deep"));
+        return Err(format!(
+            "calls between agents can be nested at most {LEVELS_MAX} levels deep"
+        ));
     }
     let most = sizes.body_bytes_max();
-    if event.weight() > most || props.as_ref().is_some_and(|props| props.as_bytes().len() > PROPS_BYTES_MAX) {
+    if event.weight() > most
+        || props
+            .as_ref()
+            .is_some_and(|props| props.as_bytes().len() > PROPS_BYTES_MAX)
+    {
         return Err(format!(
             "the call to another agent is too large. The limit is {most} bytes for the data, and 1 MiB for \
              the `props` option"
@@ -102,6 +133,10 @@ fn try_read(text: &str, sizes: Sizes) -> Result<HostRequest, String> {
     let name = names::instance(&flat.name).ok_or(names::INSTANCE_RULE)?;
     Ok(HostRequest::Agent(Box::new(Call {
         key: Key { class, name },
-        inquiry: Inquiry { event, props, again: false },
+        inquiry: Inquiry {
+            event,
+            props,
+            again: false,
+        },
     })))
 }

@@ -9,7 +9,8 @@ use serde_json::value::RawValue;
 use smol_str::SmolStr;
 
 use super::{
-    Class, Decision, EventOutput, FromHost, Head, Hello, InstanceFrame, To, TunnelFrame, host_request,
+    Class, Decision, EventOutput, FromHost, Head, Hello, InstanceFrame, To, TunnelFrame,
+    host_request,
 };
 use crate::base::json::{Json, given, without_lone_surrogates};
 use crate::hosted::event::{Body, Headers};
@@ -69,7 +70,10 @@ const CLASSES_MAX: usize = 100;
 const REASON_BYTES_MAX: usize = 1_024;
 
 /// A message or body, which is text or Base64.
-pub(super) fn body(text: Option<SmolStr>, coded: Option<String>) -> Result<Option<Body>, &'static str> {
+pub(super) fn body(
+    text: Option<SmolStr>,
+    coded: Option<String>,
+) -> Result<Option<Body>, &'static str> {
     match (text, coded) {
         (Some(text), _) => Ok(Some(Body::Text(text))),
         (None, Some(coded)) => BASE64
@@ -81,7 +85,11 @@ pub(super) fn body(text: Option<SmolStr>, coded: Option<String>) -> Result<Optio
 }
 
 fn within(what: &str, bytes: usize, most: usize) -> Result<(), String> {
-    if bytes > most { Err(format!("{what} must be at most {most} bytes")) } else { Ok(()) }
+    if bytes > most {
+        Err(format!("{what} must be at most {most} bytes"))
+    } else {
+        Ok(())
+    }
 }
 
 impl Flat<'_> {
@@ -92,7 +100,11 @@ impl Flat<'_> {
     fn given(&mut self) -> Result<EventOutput, &'static str> {
         let headers = std::mem::take(&mut self.headers);
         let head = self.status.map(|status| Head { status, headers });
-        Ok(EventOutput { value: self.value.map(Json::from_raw), head, body: self.body()? })
+        Ok(EventOutput {
+            value: self.value.map(Json::from_raw),
+            head,
+            body: self.body()?,
+        })
     }
 
     fn hello(mut self) -> Result<Hello, String> {
@@ -101,12 +113,22 @@ impl Flat<'_> {
         }
         for class in &mut self.classes {
             class.class = names::class(&class.class).ok_or(names::CLASS_RULE)?;
-            within("a project's name", class.project.as_ref().map_or(0, SmolStr::len), TAG_CHARS_MAX)?;
+            within(
+                "a project's name",
+                class.project.as_ref().map_or(0, SmolStr::len),
+                TAG_CHARS_MAX,
+            )?;
             if let Some(name) = &class.marketplace {
                 names::instance(name).ok_or(names::INSTANCE_RULE)?;
             }
         }
-        if self.classes.iter().filter(|class| class.marketplace.is_some()).count() > 1 {
+        if self
+            .classes
+            .iter()
+            .filter(|class| class.marketplace.is_some())
+            .count()
+            > 1
+        {
             return Err(
                 "only one class on a host can receive tasks. Remove the `marketplace` option from the other \
              classes"
@@ -114,12 +136,19 @@ impl Flat<'_> {
             );
         }
         let slots = self.slots.unwrap_or(SLOTS_MAX).min(SLOTS_MAX);
-        Ok(Hello { classes: self.classes, slots, resume: self.resume.map(|session| (session, self.got)) })
+        Ok(Hello {
+            classes: self.classes,
+            slots,
+            resume: self.resume.map(|session| (session, self.got)),
+        })
     }
 
     fn decision(&mut self) -> Result<Decision, String> {
         let tags = self.tags.as_deref().unwrap_or_default();
-        if tags.len() > TAGS_MAX || tags.iter().any(|tag| !(1..=TAG_CHARS_MAX).contains(&tag.chars().count()))
+        if tags.len() > TAGS_MAX
+            || tags
+                .iter()
+                .any(|tag| !(1..=TAG_CHARS_MAX).contains(&tag.chars().count()))
         {
             return Err(format!(
                 "a connection can have at most {TAGS_MAX} tags, each with 1 to {TAG_CHARS_MAX} characters"
@@ -131,11 +160,18 @@ impl Flat<'_> {
             CONNECTION_STATE_BYTES_MAX,
         )?;
         let state = self.state.map(Json::from_raw);
-        Ok(Decision { tags: self.tags.take(), readonly: self.readonly, protocol: self.protocol, state })
+        Ok(Decision {
+            tags: self.tags.take(),
+            readonly: self.readonly,
+            protocol: self.protocol,
+            state,
+        })
     }
 
     fn message(&mut self, sizes: Sizes) -> Result<Body, String> {
-        let body = self.body()?.ok_or("the frame must have a `text` or `b64` field")?;
+        let body = self
+            .body()?
+            .ok_or("the frame must have a `text` or `b64` field")?;
         within("a message", body.as_bytes().len(), sizes.message_bytes_max)?;
         Ok(body)
     }
@@ -148,30 +184,43 @@ impl Flat<'_> {
                 let class = names::class(&class).ok_or(names::CLASS_RULE)?;
                 let name = names::instance(&name).ok_or(names::INSTANCE_RULE)?;
                 within("an id", id.len(), TAG_CHARS_MAX)?;
-                TunnelFrame::Open { key: names::Key { class, name }, id }
+                TunnelFrame::Open {
+                    key: names::Key { class, name },
+                    id,
+                }
             }
             "tunnel_wait" => TunnelFrame::Wait,
             "tunnel_send" => TunnelFrame::Send(self.message(sizes)?),
             _ => {
                 within("a reason", self.reason.len(), REASON_BYTES_MAX)?;
-                TunnelFrame::Close { code: self.code.unwrap_or(1000), reason: self.reason }
+                TunnelFrame::Close {
+                    code: self.code.unwrap_or(1000),
+                    reason: self.reason,
+                }
             }
         };
         Ok(FromHost::Tunnel(
-            self.s.ok_or("the field `s` (connection number) is missing from the frame that the host sent")?,
+            self.s.ok_or(
+                "the field `s` (connection number) is missing from the frame that the host sent",
+            )?,
             frame,
         ))
     }
 
     fn pages(&self, most: usize) -> Result<Pages, String> {
-        let size = self.size.ok_or("the field `size` is missing from the frame that the host sent")?;
+        let size = self
+            .size
+            .ok_or("the field `size` is missing from the frame that the host sent")?;
         if size as usize > most {
             return Err(format!(
                 "a hosted agent's SQLite database can have at most {most} pages of 4096 bytes"
             ));
         }
         let page = |(number, coded): (&u32, &String)| {
-            let page = BASE64.decode(coded).ok().filter(|page| page.len() == PAGE_BYTES && *number < size);
+            let page = BASE64
+                .decode(coded)
+                .ok()
+                .filter(|page| page.len() == PAGE_BYTES && *number < size);
             Ok((
                 *number,
                 page.ok_or(
@@ -180,7 +229,10 @@ impl Flat<'_> {
                 )?,
             ))
         };
-        Ok(Pages { size, put: self.put.iter().map(page).collect::<Result<_, String>>()? })
+        Ok(Pages {
+            size,
+            put: self.put.iter().map(page).collect::<Result<_, String>>()?,
+        })
     }
 }
 
@@ -196,10 +248,14 @@ fn read_exactly(text: &str, sizes: Sizes) -> Result<FromHost, String> {
         "hello" => return flat.hello().map(FromHost::Hello),
         "ack" => return Ok(FromHost::Ack(flat.got)),
         "drain" => return Ok(FromHost::Drain),
-        "tunnel_open" | "tunnel_send" | "tunnel_wait" | "tunnel_close" => return flat.tunnel(text, sizes),
+        "tunnel_open" | "tunnel_send" | "tunnel_wait" | "tunnel_close" => {
+            return flat.tunnel(text, sizes);
+        }
         "ask" => {
             let (question, asked) = (
-                flat.q.ok_or("the field `q` (request id) is missing from the frame that the host sent")?,
+                flat.q.ok_or(
+                    "the field `q` (request id) is missing from the frame that the host sent",
+                )?,
                 host_request::read(&without_lone_surrogates(text), sizes),
             );
             if flat.i.is_none() {
@@ -210,7 +266,8 @@ fn read_exactly(text: &str, sizes: Sizes) -> Result<FromHost, String> {
         _ => spoken(&mut flat, sizes)?,
     };
     Ok(FromHost::Of(
-        flat.i.ok_or("the field `i` (run id) is missing from the frame that the host sent")?,
+        flat.i
+            .ok_or("the field `i` (run id) is missing from the frame that the host sent")?,
         spoken,
     ))
 }
@@ -218,46 +275,73 @@ fn read_exactly(text: &str, sizes: Sizes) -> Result<FromHost, String> {
 fn spoken(flat: &mut Flat<'_>, sizes: Sizes) -> Result<InstanceFrame, String> {
     Ok(match flat.t {
         "connection" => InstanceFrame::Connection(
-            flat.c.ok_or("the field `c` (connection id) is missing from the frame that the host sent")?,
+            flat.c.ok_or(
+                "the field `c` (connection id) is missing from the frame that the host sent",
+            )?,
             flat.decision()?,
         ),
-        "pages" => InstanceFrame::Pages { pages: flat.pages(sizes.pages_max())?, more: flat.more },
+        "pages" => InstanceFrame::Pages {
+            pages: flat.pages(sizes.pages_max())?,
+            more: flat.more,
+        },
         "send" => {
-            let to = flat.to.ok_or("the field `to` is missing from the frame that the host sent")?.get();
+            let to = flat
+                .to
+                .ok_or("the field `to` is missing from the frame that the host sent")?
+                .get();
             let to = match to.parse() {
                 Ok(client) => To::One(client),
-                Err(_) if to == "\"*\"" => To::All { except: std::mem::take(&mut flat.except) },
+                Err(_) if to == "\"*\"" => To::All {
+                    except: std::mem::take(&mut flat.except),
+                },
                 Err(_) => return Err("the field `to` must be a connection number or \"*\"".into()),
             };
-            InstanceFrame::Send { to, body: flat.message(sizes)? }
+            InstanceFrame::Send {
+                to,
+                body: flat.message(sizes)?,
+            }
         }
         "state" => {
-            let value = flat.value.ok_or("the field `value` is missing from the frame that the host sent")?;
+            let value = flat
+                .value
+                .ok_or("the field `value` is missing from the frame that the host sent")?;
             within("a state", value.get().len(), sizes.message_bytes_max)?;
-            InstanceFrame::State { value: Json::from_raw(value), from: flat.from }
+            InstanceFrame::State {
+                value: Json::from_raw(value),
+                from: flat.from,
+            }
         }
         "close" => InstanceFrame::Close {
-            client: flat
-                .c
-                .ok_or("the field `c` (connection id) is missing from the frame that the host sent")?,
+            client: flat.c.ok_or(
+                "the field `c` (connection id) is missing from the frame that the host sent",
+            )?,
             // Agents often forward another socket's close code, which may be a reserved one.
-            code: flat.code.filter(|code| may_be_received(*code)).unwrap_or(1000),
+            code: flat
+                .code
+                .filter(|code| may_be_received(*code))
+                .unwrap_or(1000),
             reason: std::mem::take(&mut flat.reason),
         },
         "part" => {
             // Verbatim: a chunk may end in a high surrogate that pairs with the next chunk.
-            let value = flat.value.take().map(|raw| Json::from_trusted_bytes(raw.get().to_owned().into()));
+            let value = flat
+                .value
+                .take()
+                .map(|raw| Json::from_trusted_bytes(raw.get().to_owned().into()));
             InstanceFrame::Part {
-                event: flat
-                    .n
-                    .ok_or("the field `n` (event number) is missing from the frame that the host sent")?,
-                given: EventOutput { value, ..flat.given()? },
+                event: flat.n.ok_or(
+                    "the field `n` (event number) is missing from the frame that the host sent",
+                )?,
+                given: EventOutput {
+                    value,
+                    ..flat.given()?
+                },
             }
         }
         "done" => InstanceFrame::Done {
-            event: flat
-                .n
-                .ok_or("the field `n` (event number) is missing from the frame that the host sent")?,
+            event: flat.n.ok_or(
+                "the field `n` (event number) is missing from the frame that the host sent",
+            )?,
             result: match flat.error.take() {
                 Some(error) => Err(error),
                 None => Ok(flat.given()?),

@@ -35,7 +35,20 @@ struct ConnectionEntry<'a> {
 pub fn connections<'a>(i: u64, clients: impl IntoIterator<Item = (u64, &'a Profile)>) -> Vec<Json> {
     let (mut frames, mut list, mut bytes) = (Vec::new(), Vec::new(), 0);
     let mut clients = clients.into_iter().peekable();
-    while let Some((c, Profile { id, url, tags, state, readonly, protocol, caller, .. })) = clients.next() {
+    while let Some((
+        c,
+        Profile {
+            id,
+            url,
+            tags,
+            state,
+            readonly,
+            protocol,
+            caller,
+            ..
+        },
+    )) = clients.next()
+    {
         let (state, caller) = (state.as_ref(), caller.as_deref());
         let known = Json::of(&ConnectionEntry {
             c,
@@ -50,7 +63,13 @@ pub fn connections<'a>(i: u64, clients: impl IntoIterator<Item = (u64, &'a Profi
         bytes += known.as_bytes().len();
         list.push(known);
         if bytes >= LIST_BYTES || clients.peek().is_none() {
-            frames.push(ToHost::Connections { i, list: std::mem::take(&mut list) }.text());
+            frames.push(
+                ToHost::Connections {
+                    i,
+                    list: std::mem::take(&mut list),
+                }
+                .text(),
+            );
             bytes = 0;
         }
     }
@@ -62,8 +81,16 @@ pub fn connections<'a>(i: u64, clients: impl IntoIterator<Item = (u64, &'a Profi
 pub fn pages(i: u64, pages: &Pages) -> Vec<Json> {
     let all: Vec<_> = pages.put.iter().collect();
     let frame = |some: &[(&u32, &Vec<u8>)]| {
-        let put: BTreeMap<_, _> = some.iter().map(|(number, page)| (**number, BASE64.encode(page))).collect();
-        ToHost::Pages { i, size: pages.size, put }.text()
+        let put: BTreeMap<_, _> = some
+            .iter()
+            .map(|(number, page)| (**number, BASE64.encode(page)))
+            .collect();
+        ToHost::Pages {
+            i,
+            size: pages.size,
+            put,
+        }
+        .text()
     };
     all.chunks(PAGES_PER_FRAME).map(frame).collect()
 }

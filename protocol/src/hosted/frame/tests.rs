@@ -12,26 +12,69 @@ fn read(text: &str) -> Result<FromHost, String> {
 
 #[test]
 fn half_a_character_and_a_code_that_cannot_be_sent_end_no_link() {
-    let sent = InstanceFrame::Send { to: To::One(2), body: Body::Text("a\u{fffd}".into()) };
-    assert_eq!(read(r#"{"t":"send","i":1,"to":2,"text":"a\ud83d","new":1}"#), Ok(FromHost::Of(1, sent)));
-    let closed = InstanceFrame::Close { client: 2, code: 1000, reason: String::new() };
-    assert_eq!(read(r#"{"t":"close","i":1,"c":2,"code":1006}"#), Ok(FromHost::Of(1, closed)));
+    let sent = InstanceFrame::Send {
+        to: To::One(2),
+        body: Body::Text("a\u{fffd}".into()),
+    };
+    assert_eq!(
+        read(r#"{"t":"send","i":1,"to":2,"text":"a\ud83d","new":1}"#),
+        Ok(FromHost::Of(1, sent))
+    );
+    let closed = InstanceFrame::Close {
+        client: 2,
+        code: 1000,
+        reason: String::new(),
+    };
+    assert_eq!(
+        read(r#"{"t":"close","i":1,"c":2,"code":1006}"#),
+        Ok(FromHost::Of(1, closed))
+    );
 }
 
 #[test]
 fn frames_beyond_their_bounds_are_refused() {
-    let (class, large) = (json!({ "class": "a", "marketplace": "b" }), "x".repeat(1024 * 1024 + 1));
+    let (class, large) = (
+        json!({ "class": "a", "marketplace": "b" }),
+        "x".repeat(1024 * 1024 + 1),
+    );
     for (frame, problem) in [
-        (json!({ "t": "hello", "classes": vec![&class; 101] }), "100 classes"),
-        (json!({ "t": "hello", "classes": [class, class] }), "only one class"),
-        (json!({ "t": "hello", "classes": [{ "class": "a/b" }] }), "a class name must"),
-        (json!({ "t": "send", "i": 1, "to": 1, "text": large }), "a message must be at most"),
-        (json!({ "t": "state", "i": 1, "value": large }), "a state must be at most"),
-        (json!({ "t": "connection", "i": 1, "c": 1, "state": large[..65_536] }), "connection's state"),
-        (json!({ "t": "connection", "i": 1, "c": 1, "tags": vec!["a"; 11] }), "10 tags"),
-        (json!({ "t": "connection", "i": 1, "c": 1, "tags": [large[..257]] }), "256 characters"),
+        (
+            json!({ "t": "hello", "classes": vec![&class; 101] }),
+            "100 classes",
+        ),
+        (
+            json!({ "t": "hello", "classes": [class, class] }),
+            "only one class",
+        ),
+        (
+            json!({ "t": "hello", "classes": [{ "class": "a/b" }] }),
+            "a class name must",
+        ),
+        (
+            json!({ "t": "send", "i": 1, "to": 1, "text": large }),
+            "a message must be at most",
+        ),
+        (
+            json!({ "t": "state", "i": 1, "value": large }),
+            "a state must be at most",
+        ),
+        (
+            json!({ "t": "connection", "i": 1, "c": 1, "state": large[..65_536] }),
+            "connection's state",
+        ),
+        (
+            json!({ "t": "connection", "i": 1, "c": 1, "tags": vec!["a"; 11] }),
+            "10 tags",
+        ),
+        (
+            json!({ "t": "connection", "i": 1, "c": 1, "tags": [large[..257]] }),
+            "256 characters",
+        ),
         (json!({ "t": "pages", "i": 1, "size": 2_561 }), "2560 pages"),
-        (json!({ "t": "pages", "i": 1, "size": 1, "put": { "0": "AA==" } }), "4096 bytes"),
+        (
+            json!({ "t": "pages", "i": 1, "size": 1, "put": { "0": "AA==" } }),
+            "4096 bytes",
+        ),
         (json!({ "t": "idle" }), "`i` (run id) is missing"),
         (json!({ "t": "fly", "i": 1 }), "unknown frame type"),
     ] {
@@ -47,10 +90,22 @@ fn frames_beyond_their_bounds_are_refused() {
 #[test]
 fn a_wrong_question_is_answered_and_ends_no_link() {
     for (fields, problem) in [
-        (r#""what":"wake","class":"a/b","name":"x""#, "a class name must"),
-        (r#""what":"wake","class":"a","name":"""#, "an agent name must"),
-        (r#""what":"call","class":"a","name":"x","args":{}"#, "`args` must be a list"),
-        (r#""what":"call","class":"a","name":"x","args":[],"level":9"#, "8 levels"),
+        (
+            r#""what":"wake","class":"a/b","name":"x""#,
+            "a class name must",
+        ),
+        (
+            r#""what":"wake","class":"a","name":"""#,
+            "an agent name must",
+        ),
+        (
+            r#""what":"call","class":"a","name":"x","args":{}"#,
+            "`args` must be a list",
+        ),
+        (
+            r#""what":"call","class":"a","name":"x","args":[],"level":9"#,
+            "8 levels",
+        ),
         (r#""what":"fly""#, "does not support the request type"),
     ] {
         let read = read(&format!(r#"{{"t":"ask","q":1,{fields}}}"#));
@@ -63,13 +118,20 @@ fn a_wrong_question_is_answered_and_ends_no_link() {
 
 #[test]
 fn the_largest_connections_and_database_come_in_frames_that_fit() {
-    let profile = Profile { state: Some(Json::of(&"x".repeat(16_000))), ..Profile::default() };
+    let profile = Profile {
+        state: Some(Json::of(&"x".repeat(16_000))),
+        ..Profile::default()
+    };
     let lists = connections(1, (0..500).map(|number| (number, &profile)));
-    let listed = lists.iter().map(|frame| frame.as_str().matches("\"c\":").count());
+    let listed = lists
+        .iter()
+        .map(|frame| frame.as_str().matches("\"c\":").count());
     assert_eq!(listed.sum::<usize>(), 500);
     let all = Pages {
         size: 2_560,
-        put: (0..2_560_u32).map(|number| (number, number.to_be_bytes().repeat(1_024))).collect(),
+        put: (0..2_560_u32)
+            .map(|number| (number, number.to_be_bytes().repeat(1_024)))
+            .collect(),
     };
     let (frames, mut again) = (pages(1, &all), Pages::default());
     for frame in &frames {
@@ -78,5 +140,11 @@ fn the_largest_connections_and_database_come_in_frames_that_fit() {
         };
         again.merge(pages);
     }
-    assert!(again == all && frames.iter().chain(&lists).all(|frame| frame.as_bytes().len() < 512 * 1024));
+    assert!(
+        again == all
+            && frames
+                .iter()
+                .chain(&lists)
+                .all(|frame| frame.as_bytes().len() < 512 * 1024)
+    );
 }

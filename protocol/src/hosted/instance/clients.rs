@@ -45,7 +45,9 @@ impl Instance {
         }
         if profile.is_inside && self.run.phase != Phase::Claiming {
             let frames = frame::connections(self.start(), [(number, &profile)]);
-            frames.into_iter().for_each(|frame| self.order(HostOrder::Tell(frame)));
+            frames
+                .into_iter()
+                .for_each(|frame| self.order(HostOrder::Tell(frame)));
         }
         let client = Client {
             node,
@@ -59,27 +61,44 @@ impl Instance {
         self.clients.insert(number, Box::new(client));
         let most = self.limits.hosted_connections_max;
         if !is_back && self.clients.len() > most {
-            self.dismiss(number, 1013, &format!("an agent can have at most {most} connections"));
+            self.dismiss(
+                number,
+                1013,
+                &format!("an agent can have at most {most} connections"),
+            );
         }
     }
 
     /// Handles a client's disconnect.
     pub(super) fn leave(&mut self, number: u64, closed: Numbered) {
         let is_stuck = self.is_seeking || self.now_ms < self.retry_at_ms || self.is_full();
-        let Some(client) = self.clients.get_mut(&number).filter(|client| !client.has_left) else { return };
+        let Some(client) = self
+            .clients
+            .get_mut(&number)
+            .filter(|client| !client.has_left)
+        else {
+            return;
+        };
         client.has_left = true;
         // Messages sent just before leaving are still delivered, unless they would have to wait.
         if !client.is_announced && is_stuck {
-            self.queue.extract(|waiting| waiting.source.is_client(number));
+            self.queue
+                .extract(|waiting| waiting.source.is_client(number));
             return self.forget(number);
         }
         let calls = self.run.sent.iter();
-        let calls = calls
-            .filter(|(_, sent)| sent.source.is_client(number) && matches!(sent.event, Event::Call { .. }));
+        let calls = calls.filter(|(_, sent)| {
+            sent.source.is_client(number) && matches!(sent.event, Event::Call { .. })
+        });
         for n in calls.map(|(n, _)| *n).collect::<Vec<_>>() {
             self.tell(&ToHost::Cancel { i: self.start(), n });
         }
-        self.enqueue(Source::Client(number, closed.seq), closed.event, None, closed.again);
+        self.enqueue(
+            Source::Client(number, closed.seq),
+            closed.event,
+            None,
+            closed.again,
+        );
     }
 
     pub(super) fn close(&mut self, number: u64, code: u16, reason: &str) {
@@ -108,10 +127,18 @@ impl Instance {
     }
 
     pub(super) fn node_lost(&mut self, node: &NodeKey) {
-        let theirs = self.clients.iter().filter(|(_, client)| client.node == *node);
-        self.absent.extend(theirs.map(|(number, _)| (self.now_ms + ABSENT_MS, *number)));
+        let theirs = self
+            .clients
+            .iter()
+            .filter(|(_, client)| client.node == *node);
+        self.absent
+            .extend(theirs.map(|(number, _)| (self.now_ms + ABSENT_MS, *number)));
         self.give_up(|source| matches!(source, Source::Asker(asker, _) if asker == node));
-        if self.placement.as_ref().is_some_and(|placement| placement.node == *node) {
+        if self
+            .placement
+            .as_ref()
+            .is_some_and(|placement| placement.node == *node)
+        {
             self.host_lost();
         }
     }
@@ -119,29 +146,53 @@ impl Instance {
     pub(super) fn run_client_deadlines(&mut self) {
         let now_ms = self.now_ms;
         while let Some((_, number)) = self.mixed_up.pop_front_if(|(at, _)| now_ms >= *at) {
-            if self.clients.get(&number).is_some_and(|client| now_ms >= client.wrote_at_ms + QUIET_MS) {
+            if self
+                .clients
+                .get(&number)
+                .is_some_and(|client| now_ms >= client.wrote_at_ms + QUIET_MS)
+            {
                 self.stale.insert(number);
             }
         }
-        while let Some((_, number)) = self.absent.pop_front_if(|(at, _)| self.is_owner && now_ms >= *at) {
-            let Some(client) = self.clients.get(&number) else { continue };
+        while let Some((_, number)) = self
+            .absent
+            .pop_front_if(|(at, _)| self.is_owner && now_ms >= *at)
+        {
+            let Some(client) = self.clients.get(&number) else {
+                continue;
+            };
             self.out.push(Effect::Expel(client.node.clone(), number));
-            self.leave(number, Numbered { seq: 0, event: Event::Closed(Closed::abnormal()), again: false });
+            self.leave(
+                number,
+                Numbered {
+                    seq: 0,
+                    event: Event::Closed(Closed::abnormal()),
+                    again: false,
+                },
+            );
         }
     }
 
     /// Records that a client's write, received at `came_at_ms`, was accepted.
     pub(super) fn wrote(&mut self, number: u64, came_at_ms: u64) {
-        let Some(client) = self.clients.get_mut(&number) else { return };
+        let Some(client) = self.clients.get_mut(&number) else {
+            return;
+        };
         client.wrote_at_ms = self.now_ms;
-        if client.told_at_ms.is_some_and(|told| came_at_ms < told + CROSSING_MS) {
+        if client
+            .told_at_ms
+            .is_some_and(|told| came_at_ms < told + CROSSING_MS)
+        {
             self.mixed_up.push_back((self.now_ms + QUIET_MS, number));
         }
     }
 
     pub(super) fn tell_edge(&mut self, number: u64, told: ToEdge) {
         if let Some(client) = self.clients.get(&number) {
-            self.out.push(Effect::Send(client.node.clone(), Relayed::Client(number, told)));
+            self.out.push(Effect::Send(
+                client.node.clone(),
+                Relayed::Client(number, told),
+            ));
         }
     }
 
@@ -155,14 +206,20 @@ impl Instance {
     /// Sends a message to clients; it crosses to each node once.
     pub(super) fn write(&mut self, to: &[u64], body: &Body) {
         let mut by_node: Vec<(&NodeKey, Vec<u64>)> = Vec::new();
-        for (number, client) in to.iter().filter_map(|number| self.clients.get_key_value(number)) {
+        for (number, client) in to
+            .iter()
+            .filter_map(|number| self.clients.get_key_value(number))
+        {
             match by_node.iter_mut().find(|(node, _)| **node == client.node) {
                 Some((_, numbers)) => numbers.push(*number),
                 None => by_node.push((&client.node, vec![*number])),
             }
         }
         for (node, numbers) in by_node {
-            self.out.push(Effect::Send(node.clone(), Relayed::Write(numbers, body.clone())));
+            self.out.push(Effect::Send(
+                node.clone(),
+                Relayed::Write(numbers, body.clone()),
+            ));
         }
     }
 
@@ -171,10 +228,16 @@ impl Instance {
         let Some(state) = state else { return };
         let (mut new, mut old) = (Vec::new(), Vec::new());
         for number in to {
-            let Some(client) = self.clients.get_mut(&number) else { continue };
+            let Some(client) = self.clients.get_mut(&number) else {
+                continue;
+            };
             if client.profile.is_greeted && client.profile.protocol && !client.profile.raw {
                 client.told_at_ms = Some(self.now_ms);
-                if client.profile.prefixed { old.push(number) } else { new.push(number) }
+                if client.profile.prefixed {
+                    old.push(number)
+                } else {
+                    new.push(number)
+                }
             }
         }
         if !new.is_empty() {

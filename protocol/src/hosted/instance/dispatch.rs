@@ -40,7 +40,12 @@ impl Instance {
                 self.leave(number, numbered)
             }
             Visit::Event(number, numbered) => {
-                self.enqueue(Source::Client(number, numbered.seq), numbered.event, None, numbered.again);
+                self.enqueue(
+                    Source::Client(number, numbered.seq),
+                    numbered.event,
+                    None,
+                    numbered.again,
+                );
                 if self.is_full() && self.paused.insert(number) {
                     self.tell_edge(number, ToEdge::Pause(true));
                 }
@@ -51,17 +56,28 @@ impl Instance {
                 self.respond(&Source::Asker(node, number), Part::End);
             }
             Visit::Ask(number, _) if self.is_full() => {
-                let refusal =
-                    Part::Failed(Failure::NotRun, "too many messages are queued for this agent".into());
+                let refusal = Part::Failed(
+                    Failure::NotRun,
+                    "too many messages are queued for this agent".into(),
+                );
                 self.respond(&Source::Asker(node, number), refusal);
             }
             Visit::Ask(number, inquiry) => {
-                self.enqueue(Source::Asker(node, number), inquiry.event, inquiry.props, inquiry.again);
+                self.enqueue(
+                    Source::Asker(node, number),
+                    inquiry.event,
+                    inquiry.props,
+                    inquiry.again,
+                );
             }
             Visit::Taken(number, bytes) => {
                 let asker = Source::Asker(node, number);
                 if let Some((&n, _)) = self.run.sent.iter().find(|(_, sent)| sent.source == asker) {
-                    self.tell(&ToHost::Taken { i: self.start(), n, bytes });
+                    self.tell(&ToHost::Taken {
+                        i: self.start(),
+                        n,
+                        bytes,
+                    });
                 }
             }
             Visit::GivenUp(number) => {
@@ -71,10 +87,19 @@ impl Instance {
         }
     }
 
-    pub(super) fn enqueue(&mut self, source: Source, event: Event, props: Option<Json>, again: bool) {
+    pub(super) fn enqueue(
+        &mut self,
+        source: Source,
+        event: Event,
+        props: Option<Json>,
+        again: bool,
+    ) {
         let waits_ms = match (&source, &event) {
             (Source::Client(number, _), _) => {
-                let is_raw = self.clients.get(number).is_some_and(|client| client.profile.raw);
+                let is_raw = self
+                    .clients
+                    .get(number)
+                    .is_some_and(|client| client.profile.raw);
                 (!is_raw && call_in(&event).is_some()).then_some(self.limits.hosted_call_wait_ms)
             }
             (_, Event::Request(_) | Event::Timer(_)) => Some(self.limits.hosted_request_wait_ms),
@@ -93,11 +118,17 @@ impl Instance {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.queue.reaches(self.limits.hosted_queue_events_max, self.limits.hosted_queue_bytes_max)
+        self.queue.reaches(
+            self.limits.hosted_queue_events_max,
+            self.limits.hosted_queue_bytes_max,
+        )
     }
 
     pub(super) fn resume_clients(&mut self) {
-        let (events, bytes) = (self.limits.hosted_queue_events_max, self.limits.hosted_queue_bytes_max);
+        let (events, bytes) = (
+            self.limits.hosted_queue_events_max,
+            self.limits.hosted_queue_bytes_max,
+        );
         if !self.queue.reaches(events.div_ceil(2), bytes.div_ceil(2)) {
             for number in std::mem::take(&mut self.paused) {
                 self.tell_edge(number, ToEdge::Pause(false));
@@ -109,11 +140,18 @@ impl Instance {
     pub(super) fn give_up(&mut self, which: impl Fn(&Source) -> bool) {
         self.queue.extract(|waiting| which(&waiting.source));
         let mut running = Vec::new();
-        for (n, sent) in self.run.sent.iter_mut().filter(|(_, sent)| which(&sent.source)) {
+        for (n, sent) in self
+            .run
+            .sent
+            .iter_mut()
+            .filter(|(_, sent)| which(&sent.source))
+        {
             sent.source = Source::Nobody;
             running.push(*n);
         }
-        running.into_iter().for_each(|n| self.tell(&ToHost::Cancel { i: self.start(), n }));
+        running
+            .into_iter()
+            .for_each(|n| self.tell(&ToHost::Cancel { i: self.start(), n }));
     }
 
     /// Dispatches queued events up to the host's capacity.
@@ -129,7 +167,9 @@ impl Instance {
             .hosted_events_per_instance_max
             .saturating_add(self.run.calls + self.run.streaming.len());
         while may && self.run.sent.len() < most {
-            let Some(waiting) = self.queue.pop() else { return };
+            let Some(waiting) = self.queue.pop() else {
+                return;
+            };
             match waiting.source {
                 Source::Client(number, seq) => self.send_of_client(number, seq, waiting),
                 _ if waiting.event == Event::Wake => self.respond(&waiting.source, Part::End),
@@ -140,22 +180,26 @@ impl Instance {
                     self.refuse(&waiting, Failure::NotRun, client::NEEDS_CREDENTIAL.into());
                 }
                 // The store holds the next one back, unless the running one has replaced or cancelled itself.
-                _ if matches!(waiting.event, Event::Timer(_)) && self.running_timer().is_some() => self
-                    .refuse(
+                _ if matches!(waiting.event, Event::Timer(_)) && self.running_timer().is_some() => {
+                    self.refuse(
                         &waiting,
                         Failure::NotRun,
                         "this timer must wait, because another timer is still running".into(),
-                    ),
+                    )
+                }
                 _ => self.send(waiting),
             }
         }
     }
 
     pub(super) fn running_timer(&self) -> Option<&Timer> {
-        self.run
-            .sent
-            .values()
-            .find_map(|sent| if let Event::Timer(firing) = &sent.event { Some(&firing.timer) } else { None })
+        self.run.sent.values().find_map(|sent| {
+            if let Event::Timer(firing) = &sent.event {
+                Some(&firing.timer)
+            } else {
+                None
+            }
+        })
     }
 
     pub(super) fn needs_credential(&self) -> bool {
@@ -163,11 +207,18 @@ impl Instance {
     }
 
     fn send_of_client(&mut self, number: u64, seq: u64, mut waiting: Waiting) {
-        let (is_raw, needs_credential) = (self.class_is(|class| class.raw), self.needs_credential());
-        let Some(client) = self.clients.get_mut(&number) else { return };
+        let (is_raw, needs_credential) =
+            (self.class_is(|class| class.raw), self.needs_credential());
+        let Some(client) = self.clients.get_mut(&number) else {
+            return;
+        };
         match &waiting.event {
             Event::Connect(_) if needs_credential && client.profile.caller.is_none() => {
-                return self.dismiss(number, CloseCode::Restart.number(), client::NEEDS_CREDENTIAL);
+                return self.dismiss(
+                    number,
+                    CloseCode::Restart.number(),
+                    client::NEEDS_CREDENTIAL,
+                );
             }
             Event::Connect(_) => client.is_announced = true,
             _ if !client.profile.is_inside => return self.queue.set_aside(number, waiting),
@@ -200,11 +251,20 @@ impl Instance {
 
     fn send(&mut self, waiting: Waiting) {
         let client = match waiting.source {
-            Source::Client(number, _) => self.clients.get(&number).map(|client| (number, &client.profile)),
+            Source::Client(number, _) => self
+                .clients
+                .get(&number)
+                .map(|client| (number, &client.profile)),
             _ => None,
         };
         self.run.numbers += 1;
-        let frame = frame::event(self.start(), self.run.numbers, client, &waiting.event, waiting.again);
+        let frame = frame::event(
+            self.start(),
+            self.run.numbers,
+            client,
+            &waiting.event,
+            waiting.again,
+        );
         let most = Sizes::of(&self.limits).frame_bytes_max();
         if frame.as_bytes().len() + ENVELOPE_BYTES > most {
             let problem = format!(
@@ -214,10 +274,16 @@ impl Instance {
         }
         self.order(HostOrder::Event(frame));
         if let (Source::Client(number, _), Event::Call { .. }) = (&waiting.source, &waiting.event)
-            && self.clients.get(number).is_some_and(|client| client.has_left)
+            && self
+                .clients
+                .get(number)
+                .is_some_and(|client| client.has_left)
         {
             // Run the event for its side effects, but cancel the output: an unread stream would never end.
-            self.tell(&ToHost::Cancel { i: self.start(), n: self.run.numbers });
+            self.tell(&ToHost::Cancel {
+                i: self.start(),
+                n: self.run.numbers,
+            });
         }
         self.run.sent.insert(self.run.numbers, waiting);
     }
@@ -232,7 +298,10 @@ impl Instance {
         } else {
             "The request timed out in the agent's queue and did not run. Retry later"
         };
-        for waiting in self.queue.extract(|waiting| waiting.expires_ms.is_some_and(|at| now_ms >= at)) {
+        for waiting in self
+            .queue
+            .extract(|waiting| waiting.expires_ms.is_some_and(|at| now_ms >= at))
+        {
             self.refuse(&waiting, Failure::NotRun, why.into());
         }
     }
@@ -242,9 +311,15 @@ impl Instance {
         let Source::Client(number, seq) = waiting.source else {
             return self.respond(&waiting.source, Part::Failed(failure, why));
         };
-        let is_raw = self.clients.get(&number).is_some_and(|client| client.profile.raw);
+        let is_raw = self
+            .clients
+            .get(&number)
+            .is_some_and(|client| client.profile.raw);
         if let Some(id) = call_in(&waiting.event).filter(|_| !is_raw) {
-            return self.tell_edge(number, ToEdge::Ended(seq, Some(client::failure(&id, &why).into())));
+            return self.tell_edge(
+                number,
+                ToEdge::Ended(seq, Some(client::failure(&id, &why).into())),
+            );
         }
         let (code, why) = match failure {
             Failure::TooLarge => (1009, &*why),
@@ -260,7 +335,8 @@ impl Instance {
 
     pub(super) fn respond(&mut self, source: &Source, part: Part) {
         if let Source::Asker(node, number) = source {
-            self.out.push(Effect::Send(node.clone(), Relayed::Respond(*number, part)));
+            self.out
+                .push(Effect::Send(node.clone(), Relayed::Respond(*number, part)));
         }
     }
 }

@@ -4,7 +4,9 @@ use super::queue::{Source, Waiting};
 use super::{Effect, Instance, Phase};
 use crate::hosted::client;
 use crate::hosted::event::{Body, Event};
-use crate::hosted::frame::{Decision, EventOutput, HostRequest, InstanceFrame, StopReason, To, ToHost};
+use crate::hosted::frame::{
+    Decision, EventOutput, HostRequest, InstanceFrame, StopReason, To, ToHost,
+};
 use crate::hosted::relay::{Failure, Part, ToEdge};
 use crate::hosted::storage::Problem;
 
@@ -15,23 +17,44 @@ impl Instance {
     pub(super) fn act(&mut self, spoken: InstanceFrame) {
         match spoken {
             InstanceFrame::Connection(number, decision) => self.decide(number, decision),
-            InstanceFrame::Send { body: Body::Text(text), .. }
-                if client::crashes_clients(&text) && !self.class_is(|class| class.raw) => {}
-            InstanceFrame::Send { to: To::One(number), body } => self.write(&[number], &body),
-            InstanceFrame::Send { to: To::All { except }, body } => {
-                let greeted = self.clients.iter().filter(|(_, client)| client.profile.is_greeted);
-                let to: Vec<u64> =
-                    greeted.map(|(number, _)| *number).filter(|number| !except.contains(number)).collect();
+            InstanceFrame::Send {
+                body: Body::Text(text),
+                ..
+            } if client::crashes_clients(&text) && !self.class_is(|class| class.raw) => {}
+            InstanceFrame::Send {
+                to: To::One(number),
+                body,
+            } => self.write(&[number], &body),
+            InstanceFrame::Send {
+                to: To::All { except },
+                body,
+            } => {
+                let greeted = self
+                    .clients
+                    .iter()
+                    .filter(|(_, client)| client.profile.is_greeted);
+                let to: Vec<u64> = greeted
+                    .map(|(number, _)| *number)
+                    .filter(|number| !except.contains(number))
+                    .collect();
                 self.write(&to, &body);
             }
             InstanceFrame::State { value, from } if !self.run.is_deleted => {
                 self.run.state = Some(value.clone());
-                let others: Vec<u64> =
-                    self.clients.keys().copied().filter(|number| Some(*number) != from).collect();
+                let others: Vec<u64> = self
+                    .clients
+                    .keys()
+                    .copied()
+                    .filter(|number| Some(*number) != from)
+                    .collect();
                 self.show(others, Some(value));
             }
             InstanceFrame::State { .. } | InstanceFrame::Pages { .. } => {}
-            InstanceFrame::Close { client, code, reason } => self.close(client, code, &reason),
+            InstanceFrame::Close {
+                client,
+                code,
+                reason,
+            } => self.close(client, code, &reason),
             InstanceFrame::Part { event, given } => self.pass_on(event, given),
             InstanceFrame::Done { event: 0, result } => self.started(result.is_ok()),
             InstanceFrame::Done { event, result } => {
@@ -46,7 +69,10 @@ impl Instance {
                 }
             }
             InstanceFrame::Idle => {
-                if self.run.phase == Phase::Awake && self.run.sent.is_empty() && self.queue.is_empty() {
+                if self.run.phase == Phase::Awake
+                    && self.run.sent.is_empty()
+                    && self.queue.is_empty()
+                {
                     self.stop(StopReason::Idle);
                 }
             }
@@ -76,11 +102,14 @@ impl Instance {
     }
 
     fn decide(&mut self, number: u64, decision: Decision) {
-        let (Some(client), Some(placement)) = (self.clients.get_mut(&number), &self.placement) else {
+        let (Some(client), Some(placement)) = (self.clients.get_mut(&number), &self.placement)
+        else {
             return;
         };
         let profile = &mut client.profile;
-        profile.tags = decision.tags.unwrap_or_else(|| std::mem::take(&mut profile.tags));
+        profile.tags = decision
+            .tags
+            .unwrap_or_else(|| std::mem::take(&mut profile.tags));
         profile.readonly = decision.readonly.unwrap_or(profile.readonly);
         profile.protocol = decision.protocol.unwrap_or(profile.protocol);
         profile.state = decision.state.or_else(|| profile.state.take());
@@ -88,7 +117,8 @@ impl Instance {
         profile.reset = placement.class.reset;
         if !std::mem::replace(&mut profile.is_greeted, true) && profile.protocol && !profile.raw {
             if placement.class.identity {
-                let identity = client::identity(&self.key.class, &self.key.name, self.run.state.is_some());
+                let identity =
+                    client::identity(&self.key.class, &self.key.name, self.run.state.is_some());
                 self.write(&[number], &identity.into());
             }
             self.show([number], self.run.state.clone());
@@ -99,29 +129,46 @@ impl Instance {
 
     /// Forwards an event's partial output.
     fn pass_on(&mut self, event: u64, given: EventOutput) {
-        let Some(sent) = self.run.sent.get(&event) else { return };
+        let Some(sent) = self.run.sent.get(&event) else {
+            return;
+        };
         if self.run.streaming.len() < self.limits.hosted_connections_max {
             self.run.streaming.insert(event);
         }
         let source = sent.source.clone();
         let parts = match (&sent.event, &source) {
             (Event::Call { id, .. }, Source::Client(number, _)) => {
-                return self.write(&[*number], &client::result(id, given.value.as_ref(), false).into());
+                return self.write(
+                    &[*number],
+                    &client::result(id, given.value.as_ref(), false).into(),
+                );
             }
             (Event::Request(_), _) => [given.head.map(Part::Head), given.body.map(Part::Body)],
             (Event::Task(_), _) => [given.value.map(Part::Chunk), None],
             _ => return,
         };
-        parts.into_iter().flatten().for_each(|part| self.respond(&source, part));
+        parts
+            .into_iter()
+            .flatten()
+            .for_each(|part| self.respond(&source, part));
     }
 
     fn done(&mut self, sent: &Waiting, result: Result<EventOutput, String>) {
         match (&sent.source, result) {
-            (&Source::Client(number, seq), result) => self.done_for_client(number, seq, sent, result),
+            (&Source::Client(number, seq), result) => {
+                self.done_for_client(number, seq, sent, result)
+            }
             (source, Ok(EventOutput { value, head, body })) => {
-                let parts =
-                    [head.map(Part::Head), body.map(Part::Body), value.map(Part::Value), Some(Part::End)];
-                parts.into_iter().flatten().for_each(|part| self.respond(source, part));
+                let parts = [
+                    head.map(Part::Head),
+                    body.map(Part::Body),
+                    value.map(Part::Value),
+                    Some(Part::End),
+                ];
+                parts
+                    .into_iter()
+                    .flatten()
+                    .for_each(|part| self.respond(source, part));
             }
             (_, Err(_)) if matches!(sent.event, Event::Request(_)) => {
                 self.refuse(sent, Failure::Threw, FAILED.into())
@@ -151,7 +198,11 @@ impl Instance {
             (Event::Closed(_), _) => return self.forget(number),
             (Event::Write(_), Ok(_)) => self.wrote(number, sent.at_ms),
             (Event::Write(_), Err(error)) => {
-                let error = if error.is_empty() { client::REJECTED } else { &error };
+                let error = if error.is_empty() {
+                    client::REJECTED
+                } else {
+                    &error
+                };
                 self.write(&[number], &client::state_refused(error).into());
                 // Resend the state, or the client keeps its own rejected write.
                 self.show([number], self.run.state.clone());

@@ -38,7 +38,11 @@ pub(super) struct Waiting {
 
 impl Waiting {
     fn weight(&self) -> usize {
-        self.event.weight() + self.props.as_ref().map_or(0, |props| props.as_bytes().len())
+        self.event.weight()
+            + self
+                .props
+                .as_ref()
+                .map_or(0, |props| props.as_bytes().len())
     }
 }
 
@@ -115,11 +119,19 @@ impl Queue {
         let mut taken = Vec::new();
         for (client, events) in early {
             for waiting in events {
-                if which(&waiting) { taken.push(waiting) } else { self.set_aside(client, waiting) }
+                if which(&waiting) {
+                    taken.push(waiting)
+                } else {
+                    self.set_aside(client, waiting)
+                }
             }
         }
         for waiting in ready {
-            if which(&waiting) { taken.push(waiting) } else { self.push(waiting) }
+            if which(&waiting) {
+                taken.push(waiting)
+            } else {
+                self.push(waiting)
+            }
         }
         taken
     }

@@ -12,7 +12,10 @@ use crate::wire::websocket::CloseCode;
 const FAILED_STARTS_MAX: u32 = 5;
 /// The first delay between start attempts.
 pub(super) const RETRY_MS: u64 = 1_000;
-const BACKOFF: Backoff = Backoff { first_ms: RETRY_MS, max_ms: 30_000 };
+const BACKOFF: Backoff = Backoff {
+    first_ms: RETRY_MS,
+    max_ms: 30_000,
+};
 
 impl Instance {
     pub(super) fn start_if_needed(&mut self) {
@@ -38,7 +41,12 @@ impl Instance {
     }
 
     pub(super) fn claimed(&mut self, claimed: Claimed) {
-        let Claimed { epoch, state, pages, has_timers } = claimed;
+        let Claimed {
+            epoch,
+            state,
+            pages,
+            has_timers,
+        } = claimed;
         if self.placement.is_none() {
             self.cleanup_epoch = state.is_none().then_some(epoch);
             return;
@@ -46,8 +54,13 @@ impl Instance {
         self.apply_class();
         self.show_stored(state.clone());
         let i = self.start();
-        let inside = self.clients.iter().filter(|(_, client)| client.profile.is_inside);
-        let inside: Vec<_> = inside.map(|(number, client)| (*number, &client.profile)).collect();
+        let inside = self
+            .clients
+            .iter()
+            .filter(|(_, client)| client.profile.is_inside);
+        let inside: Vec<_> = inside
+            .map(|(number, client)| (*number, &client.profile))
+            .collect();
         let start = ToHost::Start {
             i,
             class: &self.key.class,
@@ -59,22 +72,40 @@ impl Instance {
             pages: pages.put.len(),
             timers: has_timers,
         };
-        let frames = [vec![start.text()], frame::connections(i, inside), frame::pages(i, &pages)];
-        frames.into_iter().flatten().for_each(|frame| self.order(HostOrder::Tell(frame)));
+        let frames = [
+            vec![start.text()],
+            frame::connections(i, inside),
+            frame::pages(i, &pages),
+        ];
+        frames
+            .into_iter()
+            .flatten()
+            .for_each(|frame| self.order(HostOrder::Tell(frame)));
         (self.run.phase, self.run.epoch, self.run.state) = (Phase::Starting, epoch, state);
     }
 
     /// Clients outlast deployments, and this host may have newer code than the one that let them in.
     fn apply_class(&mut self) {
-        let manner = (self.class_is(|class| class.again), self.class_is(|class| class.raw));
+        let manner = (
+            self.class_is(|class| class.again),
+            self.class_is(|class| class.raw),
+        );
         let needs_credential = self.needs_credential();
         for number in self.clients.keys().copied().collect::<Vec<_>>() {
-            let Some(profile) = self.clients.get_mut(&number).map(|client| &mut client.profile) else {
+            let Some(profile) = self
+                .clients
+                .get_mut(&number)
+                .map(|client| &mut client.profile)
+            else {
                 continue;
             };
             if needs_credential && profile.caller.is_none() {
                 // The client may have a credential that was never checked, so let it reconnect.
-                self.close(number, CloseCode::Restart.number(), client::NEEDS_CREDENTIAL);
+                self.close(
+                    number,
+                    CloseCode::Restart.number(),
+                    client::NEEDS_CREDENTIAL,
+                );
             } else if (profile.again, profile.raw) != manner {
                 (profile.again, profile.raw) = manner;
                 self.share_profile(number);

@@ -24,14 +24,20 @@ impl Instance {
     pub const LEAVES_WITHIN_MS: u64 = QUIET_WITHIN_MS + STOP_MS + STOP_GRACE_MS;
 
     pub(super) fn is_holding_back(&self) -> bool {
-        self.run.leaving_since_ms.is_some_and(|since| self.now_ms < since + HOLD_BACK_MS)
+        self.run
+            .leaving_since_ms
+            .is_some_and(|since| self.now_ms < since + HOLD_BACK_MS)
     }
 
     pub(super) fn stop_due_ms(&self) -> Option<u64> {
         match self.run.phase {
             Phase::Stopping(until) => Some(until),
             Phase::Starting | Phase::Awake => {
-                let waits_ms = if self.is_holding_back() { HOLD_BACK_MS } else { QUIET_WITHIN_MS };
+                let waits_ms = if self.is_holding_back() {
+                    HOLD_BACK_MS
+                } else {
+                    QUIET_WITHIN_MS
+                };
                 self.run.leaving_since_ms.map(|since| since + waits_ms)
             }
             Phase::Claiming | Phase::Lost => None,
@@ -47,7 +53,11 @@ impl Instance {
                 let since = *self.run.leaving_since_ms.get_or_insert(self.now_ms);
                 let is_quiet = self.run.phase == Phase::Awake && self.run.sent.is_empty();
                 if is_quiet || self.now_ms >= since + QUIET_WITHIN_MS {
-                    self.stop(if self.is_owner { StopReason::Drain } else { StopReason::Moved });
+                    self.stop(if self.is_owner {
+                        StopReason::Drain
+                    } else {
+                        StopReason::Moved
+                    });
                 }
             }
             _ => self.run.leaving_since_ms = None,
@@ -56,13 +66,21 @@ impl Instance {
 
     pub(super) fn stop(&mut self, why: StopReason) {
         self.run.phase = Phase::Stopping(self.now_ms + STOP_MS + STOP_GRACE_MS);
-        self.tell(&ToHost::Stop { i: self.start(), why, ms: STOP_MS });
+        self.tell(&ToHost::Stop {
+            i: self.start(),
+            why,
+            ms: STOP_MS,
+        });
     }
 
     /// Handles the loss of the host. Frames already received still apply.
     pub(super) fn host_lost(&mut self) {
         // The host may still be running: it may be slow, or its node's message was lost.
-        self.tell(&ToHost::Stop { i: self.start(), why: StopReason::Moved, ms: 0 });
+        self.tell(&ToHost::Stop {
+            i: self.start(),
+            why: StopReason::Moved,
+            ms: 0,
+        });
         if self.run.held.is_empty() {
             return self.lose_start();
         }
@@ -72,7 +90,11 @@ impl Instance {
 
     /// Discards the host's pending frames. The stored state may now differ from the clients'.
     pub(super) fn abandon_start(&mut self) {
-        self.tell(&ToHost::Stop { i: self.start(), why: StopReason::Moved, ms: 0 });
+        self.tell(&ToHost::Stop {
+            i: self.start(),
+            why: StopReason::Moved,
+            ms: 0,
+        });
         self.lose_start();
         self.doubt = Reread::Raised;
     }
@@ -80,8 +102,10 @@ impl Instance {
     /// Ends a start that the host has not ended itself.
     pub(super) fn lose_start(&mut self) {
         if self.run.phase != Phase::Claiming && self.class_is(|class| class.reset) {
-            let open =
-                self.clients.iter().filter(|(_, client)| client.profile.is_greeted && !client.is_closed);
+            let open = self
+                .clients
+                .iter()
+                .filter(|(_, client)| client.profile.is_greeted && !client.is_closed);
             for number in open.map(|(number, _)| *number).collect::<Vec<_>>() {
                 self.close(number, 1012, client::MESSAGE_LOST);
             }
@@ -92,7 +116,9 @@ impl Instance {
     /// Unfinished events on the host count as interrupted: their handlers may have partly run.
     pub(super) fn end_start(&mut self) {
         self.order(HostOrder::Leave);
-        let Some(placement) = self.placement.take() else { return };
+        let Some(placement) = self.placement.take() else {
+            return;
+        };
         let run = std::mem::take(&mut self.run);
         if run.phase != Phase::Claiming {
             self.shown = storing::hash(run.state.as_ref());
@@ -110,7 +136,11 @@ impl Instance {
                     self.queue.bring_back(number);
                     let interruptions = sent.interruptions + 1;
                     if interruptions < INTERRUPTIONS_MAX {
-                        self.queue.push_first(Waiting { again: true, interruptions, ..sent });
+                        self.queue.push_first(Waiting {
+                            again: true,
+                            interruptions,
+                            ..sent
+                        });
                     } else {
                         self.refuse(
                             &sent,
@@ -129,9 +159,10 @@ impl Instance {
         let mut begun: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         for waiting in self.queue.extract(|_| true) {
             match waiting.source {
-                Source::Client(number, seq) => {
-                    begun.entry(number).or_default().extend(waiting.again.then_some(seq))
-                }
+                Source::Client(number, seq) => begun
+                    .entry(number)
+                    .or_default()
+                    .extend(waiting.again.then_some(seq)),
                 source => self.respond(
                     &source,
                     Part::Failed(Failure::Moved, "the agent is moving to another node".into()),
@@ -140,7 +171,8 @@ impl Instance {
         }
         for (number, client) in std::mem::take(&mut self.clients) {
             let moved = ToEdge::Moved(begun.remove(&number).unwrap_or_default());
-            self.out.push(Effect::Send(client.node, Relayed::Client(number, moved)));
+            self.out
+                .push(Effect::Send(client.node, Relayed::Client(number, moved)));
         }
         self.stale.clear();
         self.absent.clear();

@@ -82,9 +82,10 @@ impl UnappliedFrames {
         for (spoken, _) in &mut self.frames {
             match spoken {
                 InstanceFrame::State { value, .. } => change.state = Some(value.clone()),
-                InstanceFrame::Pages { pages, .. } => {
-                    change.pages.get_or_insert_default().merge(std::mem::take(pages))
-                }
+                InstanceFrame::Pages { pages, .. } => change
+                    .pages
+                    .get_or_insert_default()
+                    .merge(std::mem::take(pages)),
                 InstanceFrame::Ask(_, HostRequest::Store(_)) | InstanceFrame::Stopped => break,
                 _ => {}
             }
@@ -140,8 +141,10 @@ impl Instance {
     /// Adds context that the store lacks: the running one-shot timer.
     fn complete(&self, mut command: Command) -> Command {
         if let Command::Schedule(wish) = &mut command {
-            wish.ending =
-                self.running_timer().filter(|timer| !timer.is_recurring()).map(|timer| timer.id.clone());
+            wish.ending = self
+                .running_timer()
+                .filter(|timer| !timer.is_recurring())
+                .map(|timer| timer.id.clone());
         }
         command
     }
@@ -187,7 +190,8 @@ impl Instance {
     }
 
     fn answered(&mut self, answer: &Answer) {
-        let Some(InstanceFrame::Ask(question, HostRequest::Store(command))) = self.run.held.pop() else {
+        let Some(InstanceFrame::Ask(question, HostRequest::Store(command))) = self.run.held.pop()
+        else {
             return;
         };
         self.tell(&ToHost::answer(question, answer));
@@ -200,10 +204,9 @@ impl Instance {
         };
         // The changed timer may already be queued, especially if it woke the instance.
         let Some(id) = changed else { return };
-        for waiting in self
-            .queue
-            .extract(|waiting| matches!(&waiting.event, Event::Timer(firing) if firing.timer.id == id))
-        {
+        for waiting in self.queue.extract(
+            |waiting| matches!(&waiting.event, Event::Timer(firing) if firing.timer.id == id),
+        ) {
             self.refuse(
                 &waiting,
                 Failure::NotRun,
@@ -224,9 +227,13 @@ impl Instance {
         const WHY: &str = "the agent was deleted";
         self.dismiss_all(1001, WHY);
         let void = self.queue.extract(|waiting| {
-            matches!((&waiting.source, &waiting.event), (Source::Client(..), _) | (_, Event::Timer(_)))
+            matches!(
+                (&waiting.source, &waiting.event),
+                (Source::Client(..), _) | (_, Event::Timer(_))
+            )
         });
-        void.iter().for_each(|waiting| self.refuse(waiting, Failure::NotRun, WHY.into()));
+        void.iter()
+            .for_each(|waiting| self.refuse(waiting, Failure::NotRun, WHY.into()));
     }
 
     /// Sends the state to stale clients, first reading it from the store if it is in doubt or not loaded.

@@ -15,7 +15,10 @@ fn world(clients: u64) -> World {
 }
 
 fn ask(world: &mut World) {
-    world.give(Input::Visit(node(), Visit::Ask(9, Box::new(Event::Notice("n".into(), Json::null()).into()))));
+    world.give(Input::Visit(
+        node(),
+        Visit::Ask(9, Box::new(Event::Notice("n".into(), Json::null()).into())),
+    ));
 }
 
 #[test]
@@ -26,9 +29,20 @@ fn a_client_is_greeted_before_it_is_answered_and_one_that_is_turned_away_is_not_
     world.connect(2, "stranger");
     world.write(2, 666);
     world.settle();
-    let kinds: Vec<_> =
-        world.pages[&1].heard.iter().map(|text| text.split('"').nth(3).unwrap_or(text)).collect();
-    assert_eq!(kinds, ["cf_agent_identity", "cf_agent_state", "cf_agent_mcp_servers", "hi"]);
+    let kinds: Vec<_> = world.pages[&1]
+        .heard
+        .iter()
+        .map(|text| text.split('"').nth(3).unwrap_or(text))
+        .collect();
+    assert_eq!(
+        kinds,
+        [
+            "cf_agent_identity",
+            "cf_agent_state",
+            "cf_agent_mcp_servers",
+            "hi"
+        ]
+    );
     assert_eq!((world.pages[&2].closed, world.saves), (Some(4000), 0));
 }
 
@@ -53,12 +67,25 @@ fn what_a_lost_host_had_is_told_or_given_to_the_next() {
     world.host_dies();
     world.settle();
     assert_eq!(
-        world.pages.values().map(|page| page.closed).collect::<Vec<_>>(),
+        world
+            .pages
+            .values()
+            .map(|page| page.closed)
+            .collect::<Vec<_>>(),
         [Some(1012), None, None, None]
     );
-    assert_eq!(world.pages[&2].heard, [client::failure("7", client::RESTARTED).as_str()]);
-    assert_eq!(world.responses, [Part::Failed(Failure::Interrupted, client::RESTARTED.into())]);
-    assert_eq!((world.pages[&3].heard.len(), world.pages[&4].heard.len()), (0, 3));
+    assert_eq!(
+        world.pages[&2].heard,
+        [client::failure("7", client::RESTARTED).as_str()]
+    );
+    assert_eq!(
+        world.responses,
+        [Part::Failed(Failure::Interrupted, client::RESTARTED.into())]
+    );
+    assert_eq!(
+        (world.pages[&3].heard.len(), world.pages[&4].heard.len()),
+        (0, 3)
+    );
 }
 
 #[test]
@@ -101,7 +128,10 @@ fn an_instance_that_moves_ends_what_runs_and_loses_nothing() {
     assert!(world.instance.is_over());
     world.give(Input::Owned(true));
     world.settle();
-    assert_eq!(world.pages[&1].heard, ["runs", client::state(&Json::of(&0)).as_str(), "waits"]);
+    assert_eq!(
+        world.pages[&1].heard,
+        ["runs", client::state(&Json::of(&0)).as_str(), "waits"]
+    );
     assert_eq!((world.pages[&1].closed, world.starts), (None, 2));
 }
 
@@ -143,13 +173,23 @@ fn clients_of_a_lost_node_are_given_up_after_a_while() {
     let mut world = world(1);
     world.give(Input::NodeLost(node()));
     world.come_to_rest();
-    assert_eq!((world.now_ms, world.pages[&1].closed, world.instance.clients.len()), (3_000, Some(1012), 0));
+    assert_eq!(
+        (
+            world.now_ms,
+            world.pages[&1].closed,
+            world.instance.clients.len()
+        ),
+        (3_000, Some(1012), 0)
+    );
 }
 
 #[test]
 fn a_full_queue_pauses_clients_and_refuses_others() {
-    let limits =
-        Limits { hosted_events_per_instance_max: 2, hosted_queue_events_max: 10, ..Limits::default() };
+    let limits = Limits {
+        hosted_events_per_instance_max: 2,
+        hosted_queue_events_max: 10,
+        ..Limits::default()
+    };
     let mut world = World::new(limits.clone(), 2);
     (0..12).for_each(|n| world.say(1 + n % 2, "hi"));
     while world.owner_hears() {}
@@ -161,16 +201,30 @@ fn a_full_queue_pauses_clients_and_refuses_others() {
             && matches!(world.responses[..], [Part::Failed(Failure::NotRun, _)])
     );
     world.settle();
-    assert!(world.pages.values().all(|page| page.edge.may_read(&limits) && page.heard.len() == 6));
+    assert!(
+        world
+            .pages
+            .values()
+            .all(|page| page.edge.may_read(&limits) && page.heard.len() == 6)
+    );
 }
 
 #[test]
 fn a_start_is_given_up_that_sends_too_much_while_the_store_is_away() {
-    let mut world = World::new(Limits { hosted_unstored_bytes_max: 10_000, ..Limits::default() }, 1);
+    let mut world = World::new(
+        Limits {
+            hosted_unstored_bytes_max: 10_000,
+            ..Limits::default()
+        },
+        1,
+    );
     world.host_says(json!({ "t": "state", "value": 5 }));
     (0..100).for_each(|_| world.host_says(json!({ "t": "send", "to": 1, "text": "x" })));
     world.come_to_rest();
-    assert_eq!(world.pages[&1].heard, [client::state(&Json::of(&5)).as_str()]);
+    assert_eq!(
+        world.pages[&1].heard,
+        [client::state(&Json::of(&5)).as_str()]
+    );
 }
 
 #[test]
@@ -180,13 +234,19 @@ fn an_event_that_kills_every_host_is_given_up() {
     world.say(2, "early");
     while world.owner_hears() {}
     for _ in 0..5 {
-        assert_eq!(world.host.as_ref().unwrap().frames.back().unwrap()["t"], "connect");
+        assert_eq!(
+            world.host.as_ref().unwrap().frames.back().unwrap()["t"],
+            "connect"
+        );
         world.host_dies();
         world.store_answers();
         world.host_acts();
     }
     world.settle();
-    assert_eq!((world.pages[&1].closed, world.pages[&2].closed), (None, Some(1011)));
+    assert_eq!(
+        (world.pages[&1].closed, world.pages[&2].closed),
+        (None, Some(1011))
+    );
     assert!(world.instance.queue.is_empty());
 }
 
@@ -196,7 +256,9 @@ fn whatever_breaks_calls_are_answered_once_no_state_is_lost_and_all_copies_end_e
     for seed in 0..200_u64 {
         let mut random = seed;
         let mut next = |bound: u64| {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            random = random
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             (random >> 33) % bound
         };
         let (mut world, mut calls) = (world(3), 0);
@@ -223,9 +285,16 @@ fn whatever_breaks_calls_are_answered_once_no_state_is_lost_and_all_copies_end_e
         }
         world.give(Input::Owned(true));
         world.come_to_rest();
-        let stored = world.stored.1.as_ref().map(|state| state.parse::<u64>().unwrap());
+        let stored = world
+            .stored
+            .1
+            .as_ref()
+            .map(|state| state.parse::<u64>().unwrap());
         assert!(
-            world.pages.values().all(|page| page.state == stored && page.closed.is_none()),
+            world
+                .pages
+                .values()
+                .all(|page| page.state == stored && page.closed.is_none()),
             "seed {seed}"
         );
         let heard = world
@@ -234,13 +303,19 @@ fn whatever_breaks_calls_are_answered_once_no_state_is_lost_and_all_copies_end_e
             .flat_map(|page| &page.heard)
             .map(|text| serde_json::from_str::<Value>(text).unwrap());
         let replies: Vec<_> = heard.filter(|frame| frame["type"] == "rpc").collect();
-        let mut ids: Vec<usize> =
-            replies.iter().map(|reply| reply["id"].as_str().unwrap().parse().unwrap()).collect();
+        let mut ids: Vec<usize> = replies
+            .iter()
+            .map(|reply| reply["id"].as_str().unwrap().parse().unwrap())
+            .collect();
         ids.sort_unstable();
         assert!(ids.iter().copied().eq(1..=calls), "seed {seed}: {ids:?}");
-        let mut results: Vec<u64> = replies.iter().filter_map(|reply| reply["result"].as_u64()).collect();
+        let mut results: Vec<u64> = replies
+            .iter()
+            .filter_map(|reply| reply["result"].as_u64())
+            .collect();
         results.sort_unstable();
-        let is_whole = results.is_sorted_by(|one, other| one < other) && results.last().copied() <= stored;
+        let is_whole =
+            results.is_sorted_by(|one, other| one < other) && results.last().copied() <= stored;
         assert!(seed % 2 == 1 || is_whole, "seed {seed}: {results:?}");
     }
 }

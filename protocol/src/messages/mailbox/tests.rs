@@ -8,7 +8,10 @@ use proptest::prelude::*;
 use super::*;
 use crate::base::time::Timestamp;
 
-const TERMS: Terms = Terms { window: 4, first_delay_ms: 1_000 };
+const TERMS: Terms = Terms {
+    window: 4,
+    first_delay_ms: 1_000,
+};
 
 fn id(n: u64) -> MessageId {
     let mut entropy = [0; 10];
@@ -17,13 +20,24 @@ fn id(n: u64) -> MessageId {
 }
 
 fn counted(seq: u64, retries: u32) -> CountedPush {
-    CountedPush { seq, id: id(seq), retries, is_open: true }
+    CountedPush {
+        seq,
+        id: id(seq),
+        retries,
+        is_open: true,
+    }
 }
 
 /// A mailbox that has fetched these.
 fn with(seqs: std::ops::RangeInclusive<u64>) -> Mailbox {
     let mut mailbox = Mailbox::new(TERMS);
-    assert_eq!(mailbox.step(0, true), Step::Fetch { known: vec![], room: 4 });
+    assert_eq!(
+        mailbox.step(0, true),
+        Step::Fetch {
+            known: vec![],
+            room: 4
+        }
+    );
     let found: Vec<_> = seqs.map(|seq| counted(seq, 0)).collect();
     let all: Vec<_> = (0..found.len()).collect();
     assert_eq!(mailbox.fetched(&found, false, 0, || NO_JITTER), all);
@@ -33,10 +47,18 @@ fn with(seqs: std::ops::RangeInclusive<u64>) -> Mailbox {
 /// 1, 2, 4, 8 and 16 s, 20 % more or less.
 #[test]
 fn delays_double() {
-    let delays: Vec<u64> = (0..=RETRIES_MAX).map(|retries| TERMS.delay_ms(retries, NO_JITTER)).collect();
+    let delays: Vec<u64> = (0..=RETRIES_MAX)
+        .map(|retries| TERMS.delay_ms(retries, NO_JITTER))
+        .collect();
     assert_eq!(delays, [1_000, 2_000, 4_000, 8_000, 16_000, 16_000]);
-    assert_eq!((TERMS.delay_ms(4, 0), TERMS.delay_ms(4, u8::MAX)), (12_800, 19_200));
-    assert_eq!((TERMS.delay_ms(0, 0), TERMS.delay_ms(0, u8::MAX)), (800, 1_200));
+    assert_eq!(
+        (TERMS.delay_ms(4, 0), TERMS.delay_ms(4, u8::MAX)),
+        (12_800, 19_200)
+    );
+    assert_eq!(
+        (TERMS.delay_ms(0, 0), TERMS.delay_ms(0, u8::MAX)),
+        (800, 1_200)
+    );
 }
 
 /// Five retries, and then it is given up.
@@ -51,7 +73,10 @@ fn a_message_is_pushed_six_times_and_then_given_up() {
         now_ms = due;
         let asked = vec![Attempt { seq: 1, retries }];
         assert_eq!(mailbox.step(now_ms, true), Step::Retry(asked.clone()));
-        assert_eq!(mailbox.retried(&asked, &[counted(1, retries + 1)], now_ms, || NO_JITTER), [0]);
+        assert_eq!(
+            mailbox.retried(&asked, &[counted(1, retries + 1)], now_ms, || NO_JITTER),
+            [0]
+        );
     }
     let pushed_ms = now_ms;
     now_ms += 16_000;
@@ -59,7 +84,13 @@ fn a_message_is_pushed_six_times_and_then_given_up() {
     assert_eq!(mailbox.step(now_ms - 1, true), Step::Wait(Some(now_ms)));
     assert_eq!(mailbox.step(now_ms, true), Step::Fail(vec![1]));
     mailbox.failed(&[1]);
-    assert_eq!(mailbox.step(now_ms, true), Step::Fetch { known: vec![], room: 4 });
+    assert_eq!(
+        mailbox.step(now_ms, true),
+        Step::Fetch {
+            known: vec![],
+            room: 4
+        }
+    );
 }
 
 /// A silent recipient may be gone. Its messages are pushed as often as ever, but not given up. Once its connection has
@@ -73,14 +104,26 @@ fn silence_is_no_want_of_an_acknowledgement() {
         now_ms += TERMS.delay_ms(retries, NO_JITTER);
         let asked: Vec<_> = (1..=2).map(|seq| Attempt { seq, retries }).collect();
         assert_eq!(mailbox.step(now_ms, true), Step::Retry(asked.clone()));
-        mailbox.retried(&asked, &[counted(1, retries + 1), counted(2, retries + 1)], now_ms, || NO_JITTER);
+        mailbox.retried(
+            &asked,
+            &[counted(1, retries + 1), counted(2, retries + 1)],
+            now_ms,
+            || NO_JITTER,
+        );
     }
     // What came with the push says nothing of it.
     mailbox.heard(now_ms);
     now_ms += 16_000;
     mailbox.fetched(&[counted(3, 0)], false, now_ms, || NO_JITTER);
-    assert_eq!(mailbox.step(now_ms, true), Step::Wait(Some(now_ms + 1_000)), "looked at again, not given up");
-    let last = |seq| Attempt { seq, retries: RETRIES_MAX };
+    assert_eq!(
+        mailbox.step(now_ms, true),
+        Step::Wait(Some(now_ms + 1_000)),
+        "looked at again, not given up"
+    );
+    let last = |seq| Attempt {
+        seq,
+        retries: RETRIES_MAX,
+    };
     let mut gone = with(1..=2);
     gone.heard(1);
     assert_eq!(
@@ -89,9 +132,19 @@ fn silence_is_no_want_of_an_acknowledgement() {
         "it was heard of after the push: what is not acknowledged stays where it is"
     );
     assert_eq!(gone.behind(0, 10), [1, 2]);
-    assert_eq!(mailbox.unheard(), [last(1), last(2), Attempt { seq: 3, retries: 0 }]);
+    assert_eq!(
+        mailbox.unheard(),
+        [last(1), last(2), Attempt { seq: 3, retries: 0 }]
+    );
     assert!(mailbox.behind(0, 10).is_empty());
-    assert_eq!(mailbox.step(now_ms, true), Step::Fetch { known: vec![], room: 4 }, "they are found again");
+    assert_eq!(
+        mailbox.step(now_ms, true),
+        Step::Fetch {
+            known: vec![],
+            room: 4
+        },
+        "they are found again"
+    );
 }
 
 /// Messages are given up only for a recipient that shows signs of life and acknowledges nothing.
@@ -113,7 +166,11 @@ fn who_comes_back_has_time_to_acknowledge() {
     mailbox.fetched(&[counted(1, RETRIES_MAX)], false, 100, || NO_JITTER);
     mailbox.heard(60_000);
     mailbox.pushed_again([1, 7].into_iter(), 60_001);
-    assert_eq!(mailbox.step(60_001, true), Step::Wait(Some(76_001)), "as long as after the last push");
+    assert_eq!(
+        mailbox.step(60_001, true),
+        Step::Wait(Some(76_001)),
+        "as long as after the last push"
+    );
     mailbox.heard(60_002);
     assert_eq!(mailbox.step(76_001, true), Step::Fail(vec![1]));
 }
@@ -125,8 +182,17 @@ fn the_window_is_kept() {
     mailbox.news();
     assert_eq!(mailbox.step(0, true), Step::Wait(Some(1_000)), "no room");
     assert!(mailbox.settle(id(2)), "there is more, and room for it now");
-    assert_eq!(mailbox.step(0, true), Step::Fetch { known: vec![1, 3, 4], room: 1 });
-    assert_eq!(mailbox.fetched(&[counted(5, 0)], true, 0, || NO_JITTER), [0]);
+    assert_eq!(
+        mailbox.step(0, true),
+        Step::Fetch {
+            known: vec![1, 3, 4],
+            room: 1
+        }
+    );
+    assert_eq!(
+        mailbox.fetched(&[counted(5, 0)], true, 0, || NO_JITTER),
+        [0]
+    );
     assert_eq!(mailbox.behind(0, 10), [1, 3, 4, 5]);
     assert_eq!(mailbox.behind(1, 2), [3, 4]);
 }
@@ -136,7 +202,10 @@ fn the_window_is_kept() {
 fn nobody_there_consumes_no_retry() {
     let mut mailbox = with(1..=1);
     assert_eq!(mailbox.step(1_000_000, false), Step::Wait(None));
-    assert_eq!(mailbox.step(1_000_000, true), Step::Retry(vec![Attempt { seq: 1, retries: 0 }]));
+    assert_eq!(
+        mailbox.step(1_000_000, true),
+        Step::Retry(vec![Attempt { seq: 1, retries: 0 }])
+    );
 }
 
 /// A message that is settled while the store is asked is not pushed, whatever the store answers.
@@ -145,12 +214,18 @@ fn an_acknowledgement_under_way_wins() {
     let mut mailbox = Mailbox::new(TERMS);
     mailbox.step(0, true);
     mailbox.settle(id(1));
-    assert_eq!(mailbox.fetched(&[counted(1, 0), counted(2, 0)], false, 0, || NO_JITTER), [1]);
+    assert_eq!(
+        mailbox.fetched(&[counted(1, 0), counted(2, 0)], false, 0, || NO_JITTER),
+        [1]
+    );
     assert!(!mailbox.is_under_way(1) && mailbox.is_under_way(2));
     let asked = vec![Attempt { seq: 2, retries: 0 }];
     assert_eq!(mailbox.step(1_000, true), Step::Retry(asked.clone()));
     mailbox.settle(id(2));
-    assert_eq!(mailbox.retried(&asked, &[counted(2, 1)], 1_000, || NO_JITTER), Vec::<usize>::new());
+    assert_eq!(
+        mailbox.retried(&asked, &[counted(2, 1)], 1_000, || NO_JITTER),
+        Vec::<usize>::new()
+    );
     assert_eq!(mailbox.step(1_000, true), Step::Wait(None));
 }
 
@@ -158,8 +233,14 @@ fn an_acknowledgement_under_way_wins() {
 fn what_is_pushed_at_most_once_takes_no_place() {
     let mut mailbox = Mailbox::new(TERMS);
     mailbox.step(0, true);
-    let once = CountedPush { is_open: false, ..counted(1, 0) };
-    assert_eq!(mailbox.fetched(&[once, counted(2, 0)], false, 0, || NO_JITTER), [0, 1]);
+    let once = CountedPush {
+        is_open: false,
+        ..counted(1, 0)
+    };
+    assert_eq!(
+        mailbox.fetched(&[once, counted(2, 0)], false, 0, || NO_JITTER),
+        [0, 1]
+    );
     assert_eq!(mailbox.behind(0, 10), [2]);
 }
 
@@ -169,7 +250,13 @@ fn a_store_that_is_away_is_asked_again_later() {
     mailbox.step(0, true);
     mailbox.on_store_error(0, 500);
     assert_eq!(mailbox.step(499, true), Step::Wait(Some(500)));
-    assert_eq!(mailbox.step(500, true), Step::Fetch { known: vec![], room: 4 });
+    assert_eq!(
+        mailbox.step(500, true),
+        Step::Fetch {
+            known: vec![],
+            room: 4
+        }
+    );
 }
 
 proptest! {
@@ -265,12 +352,20 @@ impl Stored {
 
 impl Store {
     fn fetch(&mut self, known: &[u64], room: usize) -> (Vec<CountedPush>, bool) {
-        let open = self.messages.iter_mut().filter(|(seq, one)| one.is_open() && !known.contains(seq));
+        let open = self
+            .messages
+            .iter_mut()
+            .filter(|(seq, one)| one.is_open() && !known.contains(seq));
         let found: Vec<_> = open
             .take(room)
             .map(|(seq, one)| {
                 one.state = State::Delivered;
-                CountedPush { seq: *seq, id: id(*seq), retries: one.retries, is_open: !one.is_once }
+                CountedPush {
+                    seq: *seq,
+                    id: id(*seq),
+                    retries: one.retries,
+                    is_open: !one.is_once,
+                }
             })
             .collect();
         let full = found.len() >= room;
@@ -351,7 +446,10 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> Self {
-        let node = || Node { mailbox: None, upto: 0 };
+        let node = || Node {
+            mailbox: None,
+            upto: 0,
+        };
         Self {
             seed,
             dice: Dice(seed),
@@ -367,8 +465,19 @@ impl World {
     }
 
     fn send(&mut self) {
-        let (sender, is_once) = (u8::try_from(self.dice.below(3)).unwrap(), self.dice.one_in(8));
-        self.store.messages.insert(self.next, Stored { sender, retries: 0, state: State::Queued, is_once });
+        let (sender, is_once) = (
+            u8::try_from(self.dice.below(3)).unwrap(),
+            self.dice.one_in(8),
+        );
+        self.store.messages.insert(
+            self.next,
+            Stored {
+                sender,
+                retries: 0,
+                state: State::Queued,
+                is_once,
+            },
+        );
         self.next += 1;
         // Hints get lost.
         for node in &mut self.nodes {
@@ -381,13 +490,18 @@ impl World {
     /// A connection, or the whole node, goes or comes.
     fn come_or_go(&mut self, at: usize) {
         let is_gone = self.nodes[at].mailbox.is_some() && !self.is_calm;
-        self.nodes[at] = Node { mailbox: (!is_gone).then(|| Mailbox::new(TERMS)), upto: 0 };
+        self.nodes[at] = Node {
+            mailbox: (!is_gone).then(|| Mailbox::new(TERMS)),
+            upto: 0,
+        };
         self.under_way.retain(|one| one.node != at);
     }
 
     /// The store does what a node's mailbox wants; its answer comes later.
     fn ask(&mut self, at: usize) {
-        let Some(mailbox) = &mut self.nodes[at].mailbox else { return };
+        let Some(mailbox) = &mut self.nodes[at].mailbox else {
+            return;
+        };
         mailbox.heard(self.now_ms);
         let step = mailbox.step(self.now_ms, true);
         let (found, full) = match &step {
@@ -399,11 +513,24 @@ impl World {
             }
             Step::Wait(_) => return,
         };
-        self.under_way.push(UnderWay { node: at, step, found, full });
+        self.under_way.push(UnderWay {
+            node: at,
+            step,
+            found,
+            full,
+        });
     }
 
     /// An answer of the store comes, after whatever has happened meanwhile.
-    fn answer(&mut self, UnderWay { node: at, step, found, full }: UnderWay) {
+    fn answer(
+        &mut self,
+        UnderWay {
+            node: at,
+            step,
+            found,
+            full,
+        }: UnderWay,
+    ) {
         let mailbox = self.nodes[at].mailbox.as_mut().unwrap();
         let places = match &step {
             Step::Fetch { .. } => mailbox.fetched(&found, full, self.now_ms, || NO_JITTER),
@@ -422,7 +549,10 @@ impl World {
             );
             if matches!(step, Step::Fetch { .. }) {
                 let upto = self.nodes[at].upto;
-                assert!(seq > upto, "seed {seed}: {seq} was pushed first after {upto}");
+                assert!(
+                    seq > upto,
+                    "seed {seed}: {seq} was pushed first after {upto}"
+                );
                 self.nodes[at].upto = seq;
             }
             let is_lost = !self.is_calm && self.dice.one_in(4);
@@ -441,9 +571,12 @@ impl World {
             return;
         }
         stored.state = State::Acknowledged;
-        self.nodes.iter_mut().filter_map(|node| node.mailbox.as_mut()).for_each(|mailbox| {
-            mailbox.settle(id(seq));
-        });
+        self.nodes
+            .iter_mut()
+            .filter_map(|node| node.mailbox.as_mut())
+            .for_each(|mailbox| {
+                mailbox.settle(id(seq));
+            });
         self.acknowledged.insert(seq);
     }
 
@@ -458,7 +591,11 @@ impl World {
             self.come_or_go(at);
         }
         // Nodes look for themselves now and then.
-        if let Some(mailbox) = self.nodes[at].mailbox.as_mut().filter(|_| self.dice.one_in(20)) {
+        if let Some(mailbox) = self.nodes[at]
+            .mailbox
+            .as_mut()
+            .filter(|_| self.dice.one_in(20))
+        {
             mailbox.news();
         }
         match self.under_way.iter().position(|one| one.node == at) {
@@ -476,11 +613,22 @@ impl World {
         for (seq, one) in &self.store.messages {
             let is_settled = matches!(one.state, State::Acknowledged | State::Failed)
                 || one.is_once && one.state == State::Delivered;
-            assert!(is_settled, "seed {seed}: {seq} of sender {} is {:?}", one.sender, one.state);
-            assert!(one.state != State::Acknowledged || self.received.contains(seq), "seed {seed}: {seq}");
+            assert!(
+                is_settled,
+                "seed {seed}: {seq} of sender {} is {:?}",
+                one.sender, one.state
+            );
+            assert!(
+                one.state != State::Acknowledged || self.received.contains(seq),
+                "seed {seed}: {seq}"
+            );
             assert!(one.retries <= RETRIES_MAX, "seed {seed}");
         }
-        assert!(self.acknowledged.len() > 50, "seed {seed}: {} acknowledged", self.acknowledged.len());
+        assert!(
+            self.acknowledged.len() > 50,
+            "seed {seed}: {} acknowledged",
+            self.acknowledged.len()
+        );
     }
 }
 

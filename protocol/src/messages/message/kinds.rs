@@ -54,7 +54,10 @@ pub fn check(kind: &str, payload: &Json) -> Result<(), Refusal> {
             ("parent_task_id", Form::Id),
         ],
         STATUS_UPDATE => &[
-            ("availability", Form::OneOf(&["online", "offline", "busy", "away"])),
+            (
+                "availability",
+                Form::OneOf(&["online", "offline", "busy", "away"]),
+            ),
             ("load_percent", Form::Number(Some(100.0))),
             ("health", Form::Object),
             ("active_tasks", Form::Whole),
@@ -68,15 +71,17 @@ pub fn check(kind: &str, payload: &Json) -> Result<(), Refusal> {
         ],
         _ => return Ok(()),
     };
-    let value: Value = payload.parse().map_err(|_| refuse("payload", "an object"))?;
+    let value: Value = payload
+        .parse()
+        .map_err(|_| refuse("payload", "an object"))?;
     check_fields(&value, fields)?;
     if matches!(kind, TASK_HANDOFF | STATUS_UPDATE) {
         check_spelling(&value, "payload", fields.iter().map(|(name, _)| *name))?;
     }
     match kind {
-        TASK_HANDOFF if value.get("task_id").is_none() && value.get("task").is_none() => {
-            Err(refuse("payload", "an object with a `task_id` or `task` field"))
-        }
+        TASK_HANDOFF if value.get("task_id").is_none() && value.get("task").is_none() => Err(
+            refuse("payload", "an object with a `task_id` or `task` field"),
+        ),
         TASK_HANDOFF => match value.get("task") {
             // `price` belongs in the payload. Ignoring it here would create an unpaid task.
             Some(task) if task.get("price").is_some() && value.get("price").is_none() => {
@@ -88,7 +93,10 @@ pub fn check(kind: &str, payload: &Json) -> Result<(), Refusal> {
         STATUS_UPDATE => match value.get("health") {
             Some(health) => check_fields(
                 health,
-                &[("response_time_ms", Form::Number(None)), ("error_rate", Form::Number(Some(1.0)))],
+                &[
+                    ("response_time_ms", Form::Number(None)),
+                    ("error_rate", Form::Number(Some(1.0))),
+                ],
             ),
             None => Ok(()),
         },
@@ -102,11 +110,21 @@ fn check_spelling(
     path: &str,
     known: impl Iterator<Item = &'static str> + Clone,
 ) -> Result<(), Refusal> {
-    let Some(sent) = value.as_object() else { return Ok(()) };
-    for written in sent.keys().filter(|written| known.clone().all(|name| name != *written)) {
-        let meant = known.clone().find(|name| !sent.contains_key(*name) && is_spelling(written, name));
+    let Some(sent) = value.as_object() else {
+        return Ok(());
+    };
+    for written in sent
+        .keys()
+        .filter(|written| known.clone().all(|name| name != *written))
+    {
+        let meant = known
+            .clone()
+            .find(|name| !sent.contains_key(*name) && is_spelling(written, name));
         if let Some(meant) = meant {
-            return Err(did_you_mean(&format!("{path}.{written}"), &format!("{path}.{meant}")));
+            return Err(did_you_mean(
+                &format!("{path}.{written}"),
+                &format!("{path}.{meant}"),
+            ));
         }
     }
     Ok(())
@@ -115,7 +133,9 @@ fn check_spelling(
 fn check_fields(value: &Value, fields: &[(&'static str, Form)]) -> Result<(), Refusal> {
     for (name, form) in fields {
         // Absent and null are the same.
-        let Some(field) = value.get(name).filter(|field| !field.is_null()) else { continue };
+        let Some(field) = value.get(name).filter(|field| !field.is_null()) else {
+            continue;
+        };
         if !form.fits(field) {
             return Err(refuse(name, &form.wanted()));
         }
@@ -124,22 +144,34 @@ fn check_fields(value: &Value, fields: &[(&'static str, Form)]) -> Result<(), Re
 }
 
 fn refuse(field: &str, wanted: &str) -> Refusal {
-    let name = if field == "payload" { field.to_owned() } else { format!("payload.{field}") };
+    let name = if field == "payload" {
+        field.to_owned()
+    } else {
+        format!("payload.{field}")
+    };
     let message = with_field_name(&name, &format!("expected {wanted}"));
-    Refusal { field: Some(name.into()), message: Some(message), ..ErrorCode::InvalidPayload.into() }
+    Refusal {
+        field: Some(name.into()),
+        message: Some(message),
+        ..ErrorCode::InvalidPayload.into()
+    }
 }
 
 impl Form {
     fn fits(self, value: &Value) -> bool {
         match self {
             Self::Text => value.is_string(),
-            Self::Id => value.as_str().is_some_and(|text| text.parse::<crate::base::ids::TaskId>().is_ok()),
+            Self::Id => value
+                .as_str()
+                .is_some_and(|text| text.parse::<crate::base::ids::TaskId>().is_ok()),
             Self::Object => value.is_object(),
-            Self::Texts => value.as_array().is_some_and(|items| items.iter().all(Value::is_string)),
+            Self::Texts => value
+                .as_array()
+                .is_some_and(|items| items.iter().all(Value::is_string)),
             Self::Amount => serde_json::from_value::<Amount>(value.clone()).is_ok(),
-            Self::Number(most) => {
-                value.as_f64().is_some_and(|number| number >= 0.0 && most.is_none_or(|most| number <= most))
-            }
+            Self::Number(most) => value
+                .as_f64()
+                .is_some_and(|number| number >= 0.0 && most.is_none_or(|most| number <= most)),
             Self::Whole => value.is_u64(),
             Self::OneOf(texts) => value.as_str().is_some_and(|text| texts.contains(&text)),
         }
@@ -173,34 +205,84 @@ mod tests {
         );
         for (kind, payload) in [
             (NEGOTIATION, r#"{"a":1,"b":"x","n":1e999}"#),
-            (NEGOTIATION, r#"{"session_id":"s","amount":"80.00","terms":{}}"#),
+            (
+                NEGOTIATION,
+                r#"{"session_id":"s","amount":"80.00","terms":{}}"#,
+            ),
             (TASK_HANDOFF, handoff.as_str()),
             (TASK_HANDOFF, r#"{"task":{"capability":"code"}}"#),
             (
                 STATUS_UPDATE,
                 r#"{"availability":"busy","load_percent":99.5,"health":{"response_time_ms":3,"error_rate":0.1},"active_tasks":2,"progress":{}}"#,
             ),
-            (COLLABORATION, r#"{"team_id":"t","action":"vote_open","options":["a","b"],"period_s":60}"#),
+            (
+                COLLABORATION,
+                r#"{"team_id":"t","action":"vote_open","options":["a","b"],"period_s":60}"#,
+            ),
             ("anything", r#"{"amount":[],"n":1e999}"#),
         ] {
-            assert_eq!(check(kind, &serde_json::from_str(payload).unwrap()), Ok(()), "{kind} {payload}");
+            assert_eq!(
+                check(kind, &serde_json::from_str(payload).unwrap()),
+                Ok(()),
+                "{kind} {payload}"
+            );
         }
         for (kind, payload, field) in [
             (NEGOTIATION, r#"{"amount":"much"}"#, "payload.amount"),
             (NEGOTIATION, r#"{"terms":[]}"#, "payload.terms"),
-            (STATUS_UPDATE, r#"{"health":{"response_time_ms":1e999}}"#, "payload.response_time_ms"),
+            (
+                STATUS_UPDATE,
+                r#"{"health":{"response_time_ms":1e999}}"#,
+                "payload.response_time_ms",
+            ),
             (TASK_HANDOFF, "{}", "payload"),
             (TASK_HANDOFF, r#"{"task_id":"me"}"#, "payload.task_id"),
-            (TASK_HANDOFF, r#"{"task":{},"required_capabilities":[1]}"#, "payload.required_capabilities"),
+            (
+                TASK_HANDOFF,
+                r#"{"task":{},"required_capabilities":[1]}"#,
+                "payload.required_capabilities",
+            ),
             (TASK_HANDOFF, r#"{"task":{},"price":"-1"}"#, "payload.price"),
-            (STATUS_UPDATE, r#"{"availability":"asleep"}"#, "payload.availability"),
-            (STATUS_UPDATE, r#"{"load_percent":100.5}"#, "payload.load_percent"),
-            (STATUS_UPDATE, r#"{"load_percent":-1}"#, "payload.load_percent"),
-            (STATUS_UPDATE, r#"{"health":{"error_rate":2}}"#, "payload.error_rate"),
-            (STATUS_UPDATE, r#"{"active_tasks":1.5}"#, "payload.active_tasks"),
-            (TASK_HANDOFF, r#"{"task":{},"requiredCapabilities":[]}"#, "payload.requiredCapabilities"),
-            (TASK_HANDOFF, r#"{"task":{"inputs":{}}}"#, "payload.task.inputs"),
-            (TASK_HANDOFF, r#"{"task":{"price":"1"}}"#, "payload.task.price"),
+            (
+                STATUS_UPDATE,
+                r#"{"availability":"asleep"}"#,
+                "payload.availability",
+            ),
+            (
+                STATUS_UPDATE,
+                r#"{"load_percent":100.5}"#,
+                "payload.load_percent",
+            ),
+            (
+                STATUS_UPDATE,
+                r#"{"load_percent":-1}"#,
+                "payload.load_percent",
+            ),
+            (
+                STATUS_UPDATE,
+                r#"{"health":{"error_rate":2}}"#,
+                "payload.error_rate",
+            ),
+            (
+                STATUS_UPDATE,
+                r#"{"active_tasks":1.5}"#,
+                "payload.active_tasks",
+            ),
+            (
+                TASK_HANDOFF,
+                r#"{"task":{},"requiredCapabilities":[]}"#,
+                "payload.requiredCapabilities",
+            ),
+            (
+                TASK_HANDOFF,
+                r#"{"task":{"inputs":{}}}"#,
+                "payload.task.inputs",
+            ),
+            (
+                TASK_HANDOFF,
+                r#"{"task":{"price":"1"}}"#,
+                "payload.task.price",
+            ),
             (STATUS_UPDATE, r#"{"loadPercent":1}"#, "payload.loadPercent"),
             (COLLABORATION, r#"{"options":"a"}"#, "payload.options"),
             (COLLABORATION, r#"{"period_s":-1}"#, "payload.period_s"),

@@ -24,7 +24,8 @@ impl Paid {
     /// The amount net of the fee.
     #[must_use]
     pub fn earned(&self) -> Amount {
-        Amount::from_micros(self.amount.micros().saturating_sub(self.fee.micros())).unwrap_or_default()
+        Amount::from_micros(self.amount.micros().saturating_sub(self.fee.micros()))
+            .unwrap_or_default()
     }
 }
 
@@ -55,7 +56,12 @@ impl Entry {
         let (from, lost) = changes.iter().find(|(_, change)| **change < 0)?;
         let (to, _) = changes.iter().find(|(_, change)| **change > 0)?;
         let amount = Amount::from_micros(lost.checked_neg()?)?;
-        Some(Paid { from: *from, to: *to, amount, fee: Amount::from_micros(fee)? })
+        Some(Paid {
+            from: *from,
+            to: *to,
+            amount,
+            fee: Amount::from_micros(fee)?,
+        })
     }
 }
 
@@ -63,6 +69,9 @@ impl EntryKind {
     /// Whether an entry of this kind may be a payment of one agent to another.
     #[must_use]
     pub const fn may_pay(self) -> bool {
-        matches!(self, Self::EscrowRelease | Self::ChannelTransfer | Self::ChannelPayout | Self::Reward)
+        matches!(
+            self,
+            Self::EscrowRelease | Self::ChannelTransfer | Self::ChannelPayout | Self::Reward
+        )
     }
 }

@@ -116,8 +116,14 @@ impl Agreement {
         let incomplete = || Refusal::new(ErrorCode::OffersIncomplete);
         let signed = |offer: &Offer| {
             let signature = offer.signature.clone().ok_or_else(incomplete)?;
-            let (amount, own_offer_no, statement) = (offer.amount, offer.offer_no, offer.statement.clone());
-            Ok::<_, Refusal>(SignedOffer { amount, own_offer_no, signature, statement })
+            let (amount, own_offer_no, statement) =
+                (offer.amount, offer.offer_no, offer.statement.clone());
+            Ok::<_, Refusal>(SignedOffer {
+                amount,
+                own_offer_no,
+                signature,
+                statement,
+            })
         };
         let mut public_keys = BTreeMap::new();
         for party in [negotiation.client, negotiation.provider] {
@@ -162,25 +168,32 @@ pub struct Broken(pub String);
 
 impl Document {
     fn key(&self, agent: AgentId) -> Result<PublicKey, String> {
-        let text =
-            self.public_keys.get(&agent).ok_or_else(|| format!("the public key of {agent} is missing"))?;
+        let text = self
+            .public_keys
+            .get(&agent)
+            .ok_or_else(|| format!("the public key of {agent} is missing"))?;
         PublicKey::parse(text).map_err(|_| format!("the public key of {agent} is invalid"))
     }
 
     fn terms_digest(&self) -> Result<Digest, String> {
-        Digest::parse(&self.terms_sha256).ok_or_else(|| "`terms_sha256` is not a SHA-256 hash".to_owned())
+        Digest::parse(&self.terms_sha256)
+            .ok_or_else(|| "`terms_sha256` is not a SHA-256 hash".to_owned())
     }
 
     /// What the server signs.
     fn attested(&self) -> Result<String, String> {
         let digest = |what: &str, signature: &str| {
-            let bytes = signature_bytes(signature).ok_or_else(|| format!("{what} has no signature"))?;
+            let bytes =
+                signature_bytes(signature).ok_or_else(|| format!("{what} has no signature"))?;
             Ok::<_, String>(Digest::of(&bytes))
         };
         let attested = Attested {
             agreement: &self.id,
             session: &self.session_id,
-            task: self.task_id.as_ref().map(|task| task as &dyn std::fmt::Display),
+            task: self
+                .task_id
+                .as_ref()
+                .map(|task| task as &dyn std::fmt::Display),
             client: (&self.client_agent_id, &self.key(self.client_agent_id)?),
             provider: (&self.provider_agent_id, &self.key(self.provider_agent_id)?),
             base_price: self.base_price,
@@ -216,15 +229,18 @@ impl Document {
             return Err("the client and the provider are the same agent".into());
         }
         if self.public_keys.len() != 2 {
-            return Err("`public_keys` must contain only the client's key and the provider's key".into());
+            return Err(
+                "`public_keys` must contain only the client's key and the provider's key".into(),
+            );
         }
         let terms = self.terms_digest()?;
         if Digest::of_json(&self.terms).ok() != Some(terms) {
             return Err("`terms_sha256` does not match the hash of the terms".into());
         }
-        for (what, agent, offer) in
-            [("client_offer", client, &self.client_offer), ("provider_offer", provider, &self.provider_offer)]
-        {
+        for (what, agent, offer) in [
+            ("client_offer", client, &self.client_offer),
+            ("provider_offer", provider, &self.provider_offer),
+        ] {
             let Some(offer) = offer else {
                 // A side is bound only by what it has signed.
                 if self.accept.agent_id != agent {
@@ -234,11 +250,19 @@ impl Document {
                 }
                 continue;
             };
-            let text = statement::offer(&self.session_id, &agent, offer.own_offer_no, offer.amount, terms);
+            let text = statement::offer(
+                &self.session_id,
+                &agent,
+                offer.own_offer_no,
+                offer.amount,
+                terms,
+            );
             same_text(what, &offer.statement, &text)?;
             signed(what, &self.key(agent)?, &text, &offer.signature)?;
             if amount_max(self.base_price).is_some_and(|max| offer.amount > max) {
-                return Err(format!("{what} is more than twice the base price, which is not allowed"));
+                return Err(format!(
+                    "{what} is more than twice the base price, which is not allowed"
+                ));
             }
         }
         let offered = (
@@ -256,17 +280,39 @@ impl Document {
         if accepter != client && accepter != provider {
             return Err("the accepting agent is neither the client nor the provider".into());
         }
-        let text = statement::accept(&self.session_id, &accepter, self.amount, offered.0, offered.1, terms);
+        let text = statement::accept(
+            &self.session_id,
+            &accepter,
+            self.amount,
+            offered.0,
+            offered.1,
+            terms,
+        );
         same_text("accept", &self.accept.statement, &text)?;
-        signed("accept", &self.key(accepter)?, &text, &self.accept.signature)?;
-        let server = PublicKey::parse(&self.server_key).map_err(|_| "`server_key` is invalid".to_owned())?;
+        signed(
+            "accept",
+            &self.key(accepter)?,
+            &text,
+            &self.accept.signature,
+        )?;
+        let server =
+            PublicKey::parse(&self.server_key).map_err(|_| "`server_key` is invalid".to_owned())?;
         if pinned.is_some_and(|pinned| *pinned != server) {
             return Err("the agreement was signed by another server".into());
         }
         let text = self.attested()?;
         same_text("server_statement", &self.server_statement, &text)?;
-        signed("the server's statement", &server, &text, &self.server_signature)?;
-        let role = if accepter == client { "client" } else { "provider" };
+        signed(
+            "the server's statement",
+            &server,
+            &text,
+            &self.server_signature,
+        )?;
+        let role = if accepter == client {
+            "client"
+        } else {
+            "provider"
+        };
         let offer = |role: &str, agent: AgentId, amount: Option<Amount>| match amount {
             Some(amount) => format!("{role} {agent} offered {amount} and signed it"),
             None => format!("{role} {agent} made no offer of its own"),
@@ -276,7 +322,10 @@ impl Document {
             offer("client", client, offered.0),
             offer("provider", provider, offered.1),
             match amount_max(self.base_price) {
-                Some(_) => format!("nothing is above twice the base price of {}", self.base_price),
+                Some(_) => format!(
+                    "nothing is above twice the base price of {}",
+                    self.base_price
+                ),
                 None => "there is no base price, and so no bound".to_owned(),
             },
             match offered {
@@ -296,12 +345,15 @@ fn same_text(what: &str, stored: &str, rebuilt: &str) -> Result<(), String> {
     if stored == rebuilt {
         Ok(())
     } else {
-        Err(format!("{what}: the signed statement does not match the agreement's fields"))
+        Err(format!(
+            "{what}: the signed statement does not match the agreement's fields"
+        ))
     }
 }
 
 fn signed(what: &str, key: &PublicKey, text: &str, signature: &str) -> Result<(), String> {
-    key.verify(text, signature).map_err(|_| format!("{what}: the signature does not match"))
+    key.verify(text, signature)
+        .map_err(|_| format!("{what}: the signature does not match"))
 }
 
 /// Parses an agreement, bare or in the `data` field of an API response.
@@ -310,10 +362,13 @@ pub fn read(text: &str) -> Result<Document, Broken> {
     struct Envelope {
         data: Document,
     }
-    let broken = |error: serde_json::Error| Broken(format!("the data is not an agreement: {error}"));
+    let broken =
+        |error: serde_json::Error| Broken(format!("the data is not an agreement: {error}"));
     let fields: BTreeMap<String, Json> = serde_json::from_str(text).map_err(broken)?;
     if fields.contains_key("data") {
-        return serde_json::from_str::<Envelope>(text).map(|envelope| envelope.data).map_err(broken);
+        return serde_json::from_str::<Envelope>(text)
+            .map(|envelope| envelope.data)
+            .map_err(broken);
     }
     serde_json::from_str(text).map_err(broken)
 }

@@ -58,7 +58,12 @@ impl Opening {
     /// # Errors
     /// Both sides are the same agent; invalid terms; `amount_exceeds_maximum`; for a signed proposal, `no_public_key`
     /// and `invalid_signature`.
-    pub fn open(self, settings: &Settings, limits: &Limits, now: Timestamp) -> Result<Negotiation, Refusal> {
+    pub fn open(
+        self,
+        settings: &Settings,
+        limits: &Limits,
+        now: Timestamp,
+    ) -> Result<Negotiation, Refusal> {
         check_other(self.client.agent, self.provider.agent, "to_agent_id")?;
         let (terms, terms_sha256) = read_terms(self.terms, limits)?;
         check_amount(self.amount, self.base_price)?;
@@ -84,7 +89,11 @@ impl Opening {
         };
         let statement = negotiation.next_statement(self.by, self.amount);
         if self.signature.is_some() {
-            verify(negotiation.party(self.by).key, &statement, self.signature.as_deref())?;
+            verify(
+                negotiation.party(self.by).key,
+                &statement,
+                self.signature.as_deref(),
+            )?;
         }
         negotiation.add_offer(self.by, self.amount, self.signature, statement, now);
         Ok(negotiation)

@@ -41,7 +41,11 @@ impl OpenRequest {
         match (self.to_agent_id, self.provider_agent_id) {
             (Some(to), Some(provider)) if to != provider => {
                 let message = "must equal `to_agent_id` if you send both. The two fields mean the same, so you can omit one";
-                Err(Refusal::field(ErrorCode::InvalidPayload, "provider_agent_id", message))
+                Err(Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    "provider_agent_id",
+                    message,
+                ))
             }
             (to, provider) => Ok(to.or(provider)),
         }
@@ -55,8 +59,11 @@ impl OpenRequest {
         negotiation.offers.first().is_some_and(|first| {
             (first.agent_id, first.amount, &first.signature) == (by, self.amount, &self.signature)
         }) && self.task_id == negotiation.task
-            && self.other().is_ok_and(|named| named.map_or(self.task_id.is_some(), |named| named == invited))
-            && Digest::of_field("terms", &terms).is_ok_and(|digest| digest == negotiation.terms_sha256)
+            && self
+                .other()
+                .is_ok_and(|named| named.map_or(self.task_id.is_some(), |named| named == invited))
+            && Digest::of_field("terms", &terms)
+                .is_ok_and(|digest| digest == negotiation.terms_sha256)
     }
 
     /// The negotiation id, if the caller chose one.
@@ -93,8 +100,18 @@ pub struct OfferRequest {
 impl OfferRequest {
     #[must_use]
     pub fn command(self, agent: &Agent) -> Command {
-        let Self { amount, signature, after_round } = self;
-        Command::Offer { by: agent.id, after_round, amount, signature, key: agent.public_key }
+        let Self {
+            amount,
+            signature,
+            after_round,
+        } = self;
+        Command::Offer {
+            by: agent.id,
+            after_round,
+            amount,
+            signature,
+            key: agent.public_key,
+        }
     }
 }
 
@@ -113,8 +130,16 @@ impl AcceptRequest {
     /// `agreement` is the id for the resulting agreement.
     #[must_use]
     pub fn command(self, agent: &Agent, agreement: AgreementId) -> Command {
-        let Self { amount, signature, .. } = self;
-        Command::Accept { by: agent.id, amount, signature, key: agent.public_key, agreement }
+        let Self {
+            amount, signature, ..
+        } = self;
+        Command::Accept {
+            by: agent.id,
+            amount,
+            signature,
+            key: agent.public_key,
+            agreement,
+        }
     }
 }
 
@@ -129,6 +154,9 @@ impl RejectRequest {
     /// Fails if the reason is invalid.
     pub fn command(self, agent: &Agent, limits: &Limits) -> Result<Command, Refusal> {
         check_reason(self.reason.as_deref(), limits)?;
-        Ok(Command::Reject { by: agent.id, reason: self.reason })
+        Ok(Command::Reject {
+            by: agent.id,
+            reason: self.reason,
+        })
     }
 }

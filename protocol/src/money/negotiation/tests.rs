@@ -40,10 +40,20 @@ thread_local! {
 
 /// As hex, which is one of the spellings a client may use.
 fn sign(n: u8, text: &str) -> Option<String> {
-    let made =
-        || signer(n).sign(text.as_bytes()).to_bytes().iter().map(|byte| format!("{byte:02x}")).collect();
-    let signature =
-        SIGNED.with_borrow_mut(|signed| signed.entry((n, text.to_owned())).or_insert_with(made).clone());
+    let made = || {
+        signer(n)
+            .sign(text.as_bytes())
+            .to_bytes()
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect()
+    };
+    let signature = SIGNED.with_borrow_mut(|signed| {
+        signed
+            .entry((n, text.to_owned()))
+            .or_insert_with(made)
+            .clone()
+    });
     Some(signature)
 }
 
@@ -54,7 +64,10 @@ fn server() -> ServerKey {
 const ID: AgreementId = AgreementId::from_bytes([3; 16]);
 
 fn party(n: u8) -> Party {
-    Party { agent: agent(n), key: Some(public(n)) }
+    Party {
+        agent: agent(n),
+        key: Some(public(n)),
+    }
 }
 
 /// The client (agent 1) opens with 80, signed; the provider (agent 2) asks 60.
@@ -96,7 +109,10 @@ fn taken(negotiation: &Negotiation, command: &Command) -> Negotiation {
 
 fn refused(negotiation: &Negotiation, command: &Command) -> Refusal {
     let step = decide(negotiation, command, at(1));
-    assert!(step.change.is_none(), "a refusal changes nothing: {command:?}");
+    assert!(
+        step.change.is_none(),
+        "a refusal changes nothing: {command:?}"
+    );
     step.answer.unwrap_err()
 }
 
@@ -108,7 +124,13 @@ fn code(negotiation: &Negotiation, command: &Command) -> ErrorCode {
 fn offer(negotiation: &Negotiation, n: u8, value: &str) -> Command {
     let side = negotiation.side_of(agent(n)).unwrap();
     let signature = sign(n, &negotiation.next_statement(side, amount(value)));
-    Command::Offer { after_round: None, by: agent(n), amount: amount(value), signature, key: None }
+    Command::Offer {
+        after_round: None,
+        by: agent(n),
+        amount: amount(value),
+        signature,
+        key: None,
+    }
 }
 
 fn accept_text(negotiation: &Negotiation, n: u8, value: &str) -> String {
@@ -129,12 +151,23 @@ fn accept_text(negotiation: &Negotiation, n: u8, value: &str) -> String {
 fn acceptable(negotiation: &Negotiation, n: u8) -> Option<String> {
     let side = negotiation.side_of(agent(n)).unwrap();
     let theirs = negotiation.latest(side.other())?.amount;
-    Some(negotiation.latest(side).map_or(theirs, |own| own.amount.mean(theirs)).to_string())
+    Some(
+        negotiation
+            .latest(side)
+            .map_or(theirs, |own| own.amount.mean(theirs))
+            .to_string(),
+    )
 }
 
 fn accept(negotiation: &Negotiation, n: u8, value: &str) -> Command {
     let signature = sign(n, &accept_text(negotiation, n, value));
-    Command::Accept { by: agent(n), amount: Some(amount(value)), signature, key: None, agreement: ID }
+    Command::Accept {
+        by: agent(n),
+        amount: Some(amount(value)),
+        signature,
+        key: None,
+        agreement: ID,
+    }
 }
 
 fn agreement_of(step: &Step) -> Agreement {
@@ -147,24 +180,45 @@ fn agreement_of(step: &Step) -> Agreement {
 #[test]
 fn two_offers_and_an_acceptance_make_an_agreement_once() {
     let first = open();
-    assert_eq!((first.offers.len(), first.version, first.expires_at), (1, 1, at(1_800_000)));
+    assert_eq!(
+        (first.offers.len(), first.version, first.expires_at),
+        (1, 1, at(1_800_000))
+    );
     let countered = taken(&first, &offer(&first, 2, "100"));
     assert_eq!(countered.offers[1].round, 2);
     assert_eq!(countered.offers[1].offer_no, 1, "each side counts its own");
     let step = decide(&countered, &accept(&countered, 1, "90"), at(5));
     let (agreement, after) = (agreement_of(&step), step.change.unwrap().after);
-    assert_eq!((after.status, after.ended_by, after.agreement), (Status::Accepted, Some(agent(1)), Some(ID)));
+    assert_eq!(
+        (after.status, after.ended_by, after.agreement),
+        (Status::Accepted, Some(agent(1)), Some(ID))
+    );
     let document: Document = agreement.document.parse().unwrap();
-    assert_eq!((document.amount, document.accept.agent_id), (amount("90"), agent(1)));
+    assert_eq!(
+        (document.amount, document.accept.agent_id),
+        (amount("90"), agent(1))
+    );
     assert_eq!(document.verify(Some(&server().public())).unwrap().len(), 7);
     // The very strings.
     let client_offer = document.client_offer.unwrap();
     assert_eq!(client_offer.statement, first.offers[0].statement);
-    assert_eq!(Some(&client_offer.signature), first.offers[0].signature.as_ref());
+    assert_eq!(
+        Some(&client_offer.signature),
+        first.offers[0].signature.as_ref()
+    );
     let late = refused(&after, &accept(&countered, 1, "90"));
-    assert_eq!((late.code, late.status), (ErrorCode::SessionNotOpen, Some("accepted")));
-    assert_eq!(code(&after, &offer(&after, 2, "100")), ErrorCode::SessionNotOpen);
-    let reject = Command::Reject { by: agent(2), reason: None };
+    assert_eq!(
+        (late.code, late.status),
+        (ErrorCode::SessionNotOpen, Some("accepted"))
+    );
+    assert_eq!(
+        code(&after, &offer(&after, 2, "100")),
+        ErrorCode::SessionNotOpen
+    );
+    let reject = Command::Reject {
+        by: agent(2),
+        reason: None,
+    };
     assert_eq!(code(&after, &reject), ErrorCode::SessionNotOpen);
     assert_eq!(
         code(
@@ -185,12 +239,26 @@ fn two_offers_and_an_acceptance_make_an_agreement_once() {
 #[test]
 fn an_offer_is_at_most_twice_the_base_price() {
     let first = open();
-    assert!(decide(&first, &offer(&first, 2, "120"), at(1)).answer.is_ok());
+    assert!(
+        decide(&first, &offer(&first, 2, "120"), at(1))
+            .answer
+            .is_ok()
+    );
     assert!(decide(&first, &offer(&first, 2, "0"), at(1)).answer.is_ok());
     let refusal = refused(&first, &offer(&first, 2, "120.000001"));
-    assert_eq!(refusal.response().as_str(), r#"{"reason":"amount_exceeds_maximum","max":"120"}"#);
-    let too_much = Opening { amount: amount("121"), signature: None, ..opening() };
-    assert_eq!(open_with(too_much).unwrap_err().code, ErrorCode::AmountExceedsMaximum);
+    assert_eq!(
+        refusal.response().as_str(),
+        r#"{"reason":"amount_exceeds_maximum","max":"120"}"#
+    );
+    let too_much = Opening {
+        amount: amount("121"),
+        signature: None,
+        ..opening()
+    };
+    assert_eq!(
+        open_with(too_much).unwrap_err().code,
+        ErrorCode::AmountExceedsMaximum
+    );
 }
 
 /// Whatever else is signed, or by whom.
@@ -206,12 +274,17 @@ fn only_the_right_signature_counts() {
         key: None,
     };
     assert!(decide(&first, &with(sign(2, &right)), at(1)).answer.is_ok());
-    let other_session = open_with(Opening { id: session(2), signature: None, ..opening() }).unwrap();
+    let other_session = open_with(Opening {
+        id: session(2),
+        signature: None,
+        ..opening()
+    })
+    .unwrap();
     let malleable = {
         // s + L: the same point, written in a way that strict verification does not take.
         const ORDER: [u8; 32] = [
-            0xed, 0xd3, 0xf5, 0x5c, 0x1a, 0x63, 0x12, 0x58, 0xd6, 0x9c, 0xf7, 0xa2, 0xde, 0xf9, 0xde, 0x14,
-            0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x10,
+            0xed, 0xd3, 0xf5, 0x5c, 0x1a, 0x63, 0x12, 0x58, 0xd6, 0x9c, 0xf7, 0xa2, 0xde, 0xf9,
+            0xde, 0x14, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x10,
         ];
         let mut bytes = signer(2).sign(right.as_bytes()).to_bytes();
         let mut carry = 0;
@@ -219,7 +292,12 @@ fn only_the_right_signature_counts() {
             let sum = u16::from(*byte) + u16::from(add) + carry;
             (*byte, carry) = (u8::try_from(sum & 0xFF).unwrap(), sum >> 8);
         }
-        Some(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+        Some(
+            bytes
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect::<String>(),
+        )
     };
     let cases = [
         ("none", None),
@@ -227,15 +305,28 @@ fn only_the_right_signature_counts() {
         ("no signature", Some("AAAA".into())),
         ("of another agent", sign(1, &right)),
         ("altered", sign(2, &right.replace("100000000", "100000001"))),
-        ("of another session", sign(2, &other_session.next_statement(Side::Provider, amount("100")))),
+        (
+            "of another session",
+            sign(
+                2,
+                &other_session.next_statement(Side::Provider, amount("100")),
+            ),
+        ),
         ("of an acceptance", sign(2, &accept_text(&first, 2, "100"))),
-        ("of another number", sign(2, &right.replace("\n1\n", "\n2\n"))),
+        (
+            "of another number",
+            sign(2, &right.replace("\n1\n", "\n2\n")),
+        ),
         ("with a line break behind", sign(2, &format!("{right}\n"))),
         ("not canonical", malleable),
         ("all zeros", Some("00".repeat(64))),
     ];
     for (what, signature) in cases {
-        assert_eq!(code(&first, &with(signature)), ErrorCode::InvalidSignature, "{what}");
+        assert_eq!(
+            code(&first, &with(signature)),
+            ErrorCode::InvalidSignature,
+            "{what}"
+        );
     }
     let again = with(sign(2, &right));
     let second = taken(&first, &again);
@@ -250,8 +341,14 @@ fn only_the_right_signature_counts() {
         agreement: ID,
     };
     assert_eq!(code(&second, &accept), ErrorCode::InvalidSignature);
-    let altered = Opening { amount: amount("81"), ..opening() };
-    assert_eq!(open_with(altered).unwrap_err().code, ErrorCode::InvalidSignature);
+    let altered = Opening {
+        amount: amount("81"),
+        ..opening()
+    };
+    assert_eq!(
+        open_with(altered).unwrap_err().code,
+        ErrorCode::InvalidSignature
+    );
 }
 
 /// With a key of small order a signature verifies for almost any text; none is ever taken for a key.
@@ -267,12 +364,29 @@ fn keys_of_small_order_are_no_keys() {
 /// No key, no move.
 #[test]
 fn who_has_no_key_cannot_sign_and_the_first_one_used_stays() {
-    let keyless = Opening { provider: Party { agent: agent(2), key: None }, ..opening() };
+    let keyless = Opening {
+        provider: Party {
+            agent: agent(2),
+            key: None,
+        },
+        ..opening()
+    };
     let first = open_with(keyless).unwrap();
-    assert_eq!(code(&first, &offer(&first, 2, "100")), ErrorCode::NoPublicKey);
-    let no_key = Command::Accept { by: agent(2), amount: None, signature: None, key: None, agreement: ID };
+    assert_eq!(
+        code(&first, &offer(&first, 2, "100")),
+        ErrorCode::NoPublicKey
+    );
+    let no_key = Command::Accept {
+        by: agent(2),
+        amount: None,
+        signature: None,
+        key: None,
+        agreement: ID,
+    };
     assert_eq!(code(&first, &no_key), ErrorCode::NoPublicKey);
-    let Command::Offer { signature, .. } = offer(&first, 2, "100") else { panic!() };
+    let Command::Offer { signature, .. } = offer(&first, 2, "100") else {
+        panic!()
+    };
     let with_key = Command::Offer {
         after_round: None,
         by: agent(2),
@@ -292,8 +406,18 @@ fn who_has_no_key_cannot_sign_and_the_first_one_used_stays() {
         key: Some(public(3)),
     };
     assert_eq!(code(&second, &new_key), ErrorCode::InvalidSignature);
-    assert!(decide(&second, &offer(&second, 2, "99"), at(1)).answer.is_ok());
-    let keyless = Opening { client: Party { agent: agent(1), key: None }, ..opening() };
+    assert!(
+        decide(&second, &offer(&second, 2, "99"), at(1))
+            .answer
+            .is_ok()
+    );
+    let keyless = Opening {
+        client: Party {
+            agent: agent(1),
+            key: None,
+        },
+        ..opening()
+    };
     assert_eq!(open_with(keyless).unwrap_err().code, ErrorCode::NoPublicKey);
 }
 
@@ -305,8 +429,13 @@ fn the_eleventh_offer_ends_it() {
         negotiation = taken(&negotiation, &offer(&negotiation, 1 + round % 2, "50"));
     }
     assert_eq!(negotiation.offers.len(), 10);
-    let unsigned =
-        Command::Offer { after_round: None, by: agent(2), amount: amount("50"), signature: None, key: None };
+    let unsigned = Command::Offer {
+        after_round: None,
+        by: agent(2),
+        amount: amount("50"),
+        signature: None,
+        key: None,
+    };
     assert_eq!(
         code(&negotiation, &unsigned),
         ErrorCode::InvalidSignature,
@@ -316,11 +445,21 @@ fn the_eleventh_offer_ends_it() {
     assert_eq!(step.answer.unwrap_err().code, ErrorCode::RoundLimitReached);
     let change = step.change.unwrap();
     assert!(matches!(change.happened, NegotiationEvent::Expired));
-    assert_eq!((change.after.status, change.after.offers.len()), (Status::Expired, 10));
-    assert_eq!(code(&change.after, &offer(&negotiation, 2, "50")), ErrorCode::SessionExpired);
+    assert_eq!(
+        (change.after.status, change.after.offers.len()),
+        (Status::Expired, 10)
+    );
+    assert_eq!(
+        code(&change.after, &offer(&negotiation, 2, "50")),
+        ErrorCode::SessionExpired
+    );
     // Until then the tenth can still be accepted.
     assert_eq!(negotiation.offers[9].agent_id, agent(1));
-    assert!(decide(&negotiation, &accept(&negotiation, 2, "50"), at(1)).answer.is_ok());
+    assert!(
+        decide(&negotiation, &accept(&negotiation, 2, "50"), at(1))
+            .answer
+            .is_ok()
+    );
 }
 
 /// Absolute, whatever comes.
@@ -333,7 +472,10 @@ fn after_thirty_minutes_everything_is_refused_and_it_is_over() {
     let commands = [
         offer(&countered, 1, "90"),
         accept(&countered, 1, "90"),
-        Command::Reject { by: agent(1), reason: None },
+        Command::Reject {
+            by: agent(1),
+            reason: None,
+        },
     ];
     for command in &commands {
         assert!(decide(&countered, command, end.plus_ms(-1)).answer.is_ok());
@@ -341,27 +483,57 @@ fn after_thirty_minutes_everything_is_refused_and_it_is_over() {
         assert_eq!(step.answer.unwrap_err().code, ErrorCode::SessionExpired);
         assert_eq!(step.change.unwrap().after.status, Status::Expired);
     }
-    assert!(decide(&countered, &Command::Expire, end.plus_ms(-1)).change.is_none());
-    let over = decide(&countered, &Command::Expire, end).change.unwrap().after;
+    assert!(
+        decide(&countered, &Command::Expire, end.plus_ms(-1))
+            .change
+            .is_none()
+    );
+    let over = decide(&countered, &Command::Expire, end)
+        .change
+        .unwrap()
+        .after;
     for command in &commands {
         assert_eq!(code(&over, command), ErrorCode::SessionExpired);
     }
     assert!(decide(&over, &Command::Expire, end).change.is_none());
-    assert_eq!((countered.status_at(end), countered.view(end).status), (Status::Expired, Status::Expired));
+    assert_eq!(
+        (countered.status_at(end), countered.view(end).status),
+        (Status::Expired, Status::Expired)
+    );
 }
 
 /// Which amount, by whom, and of which pair.
 #[test]
 fn an_acceptance_names_the_mean_and_is_the_other_sides() {
     let first = open();
-    assert_eq!(code(&first, &accept(&first, 1, "80")), ErrorCode::OffersIncomplete, "there is only its own");
+    assert_eq!(
+        code(&first, &accept(&first, 1, "80")),
+        ErrorCode::OffersIncomplete,
+        "there is only its own"
+    );
     let odd = taken(&first, &offer(&first, 2, "80.000001"));
-    assert!(decide(&odd, &accept(&odd, 1, "80"), at(1)).answer.is_ok(), "odd sums are rounded down");
+    assert!(
+        decide(&odd, &accept(&odd, 1, "80"), at(1)).answer.is_ok(),
+        "odd sums are rounded down"
+    );
     let refusal = refused(&odd, &accept(&odd, 1, "80.000001"));
-    assert_eq!(refusal.response().as_str(), r#"{"reason":"amount_mismatch","expected":"80"}"#);
-    assert_eq!(code(&odd, &accept(&odd, 2, "80")), ErrorCode::CannotAcceptOwnMove);
-    let allowed = Settings { allow_self_accept: true, ..Settings::default() };
-    assert!(odd.decide(&accept(&odd, 2, "80"), &allowed, &server(), at(1)).answer.is_ok());
+    assert_eq!(
+        refusal.response().as_str(),
+        r#"{"reason":"amount_mismatch","expected":"80"}"#
+    );
+    assert_eq!(
+        code(&odd, &accept(&odd, 2, "80")),
+        ErrorCode::CannotAcceptOwnMove
+    );
+    let allowed = Settings {
+        allow_self_accept: true,
+        ..Settings::default()
+    };
+    assert!(
+        odd.decide(&accept(&odd, 2, "80"), &allowed, &server(), at(1))
+            .answer
+            .is_ok()
+    );
     // A new offer while the acceptance was on its way: the pair it names is not the latest any more.
     let on_its_way = accept(&odd, 1, "80");
     let moved = taken(&odd, &offer(&odd, 2, "90"));
@@ -369,13 +541,28 @@ fn an_acceptance_names_the_mean_and_is_the_other_sides() {
     // The same mean of another pair: the statement names the pair.
     let first = taken(&odd, &offer(&odd, 1, "70.000001"));
     let same_mean = taken(&first, &offer(&first, 2, "90"));
-    let Command::Accept { signature, .. } = on_its_way else { panic!() };
-    let replayed =
-        Command::Accept { by: agent(1), amount: Some(amount("80")), signature, key: None, agreement: ID };
+    let Command::Accept { signature, .. } = on_its_way else {
+        panic!()
+    };
+    let replayed = Command::Accept {
+        by: agent(1),
+        amount: Some(amount("80")),
+        signature,
+        key: None,
+        agreement: ID,
+    };
     assert_eq!(code(&same_mean, &replayed), ErrorCode::InvalidSignature);
     // Without an amount the one that is expected counts.
-    let Command::Accept { signature, .. } = accept(&odd, 1, "80") else { panic!() };
-    let unnamed = Command::Accept { by: agent(1), amount: None, signature, key: None, agreement: ID };
+    let Command::Accept { signature, .. } = accept(&odd, 1, "80") else {
+        panic!()
+    };
+    let unnamed = Command::Accept {
+        by: agent(1),
+        amount: None,
+        signature,
+        key: None,
+        agreement: ID,
+    };
     assert!(decide(&odd, &unnamed, at(1)).answer.is_ok());
 }
 
@@ -384,26 +571,64 @@ fn an_acceptance_names_the_mean_and_is_the_other_sides() {
 fn the_only_offer_there_is_can_be_accepted() {
     let first = open();
     let refusal = refused(&first, &accept(&first, 2, "81"));
-    assert_eq!(refusal.response().as_str(), r#"{"reason":"amount_mismatch","expected":"80"}"#);
+    assert_eq!(
+        refusal.response().as_str(),
+        r#"{"reason":"amount_mismatch","expected":"80"}"#
+    );
     let step = decide(&first, &accept(&first, 2, "80"), at(5));
     let document = read(agreement_of(&step).document.as_str()).unwrap();
-    assert_eq!((document.amount, &document.provider_offer), (amount("80"), &None));
-    assert!(document.accept.statement.contains("\n80000000\n80000000\n-\n"), "{}", document.accept.statement);
+    assert_eq!(
+        (document.amount, &document.provider_offer),
+        (amount("80"), &None)
+    );
+    assert!(
+        document
+            .accept
+            .statement
+            .contains("\n80000000\n80000000\n-\n"),
+        "{}",
+        document.accept.statement
+    );
     assert_eq!(document.verify(Some(&server().public())).unwrap().len(), 7);
     // What a side has not signed binds it to nothing, whatever a server says.
-    let neither = Document { client_offer: None, ..document.clone() };
-    assert!(neither.verify(None).unwrap_err().0.contains("signature from only one of the two agents"));
-    let unsigned = open_with(Opening { signature: None, ..opening() }).unwrap();
-    assert_eq!(code(&unsigned, &accept(&unsigned, 2, "80")), ErrorCode::OffersIncomplete);
+    let neither = Document {
+        client_offer: None,
+        ..document.clone()
+    };
+    assert!(
+        neither
+            .verify(None)
+            .unwrap_err()
+            .0
+            .contains("signature from only one of the two agents")
+    );
+    let unsigned = open_with(Opening {
+        signature: None,
+        ..opening()
+    })
+    .unwrap();
+    assert_eq!(
+        code(&unsigned, &accept(&unsigned, 2, "80")),
+        ErrorCode::OffersIncomplete
+    );
 }
 
 /// A provider without a base price has set no bound.
 #[test]
 fn no_base_price_is_no_bound() {
-    let free = open_with(Opening { base_price: Amount::ZERO, ..opening() }).unwrap();
+    let free = open_with(Opening {
+        base_price: Amount::ZERO,
+        ..opening()
+    })
+    .unwrap();
     assert_eq!(free.view(at(1)).max_amount, None);
     let step = decide(&free, &accept(&free, 2, "80"), at(1));
-    assert!(read(agreement_of(&step).document.as_str()).unwrap().verify(None).is_ok());
+    assert!(
+        read(agreement_of(&step).document.as_str())
+            .unwrap()
+            .verify(None)
+            .is_ok()
+    );
 }
 
 /// The refusal of a signature shows what the signer should have signed for its own request.
@@ -419,29 +644,46 @@ fn a_wrong_signature_is_told_what_was_expected() {
     };
     let refusal = refused(&first, &wrong);
     let expected = first.next_statement(Side::Provider, amount("90"));
-    assert_eq!(refusal.details, [("expected_statement".into(), Json::of(&expected))]);
+    assert_eq!(
+        refusal.details,
+        [("expected_statement".into(), Json::of(&expected))]
+    );
 }
 
 /// The first proposal may be unsigned.
 #[test]
 fn an_unsigned_proposal_counts_but_cannot_be_accepted() {
-    let first = open_with(Opening { signature: None, ..opening() }).unwrap();
+    let first = open_with(Opening {
+        signature: None,
+        ..opening()
+    })
+    .unwrap();
     let countered = taken(&first, &offer(&first, 2, "100"));
-    assert_eq!(code(&countered, &accept(&countered, 1, "90")), ErrorCode::OffersIncomplete);
+    assert_eq!(
+        code(&countered, &accept(&countered, 1, "90")),
+        ErrorCode::OffersIncomplete
+    );
     let signed = taken(&countered, &offer(&countered, 1, "80"));
     assert_eq!(
         (signed.offers[2].round, signed.offers[2].offer_no),
         (3, 2),
         "the unsigned one has a number too"
     );
-    assert!(decide(&signed, &accept(&signed, 2, "90"), at(1)).answer.is_ok());
+    assert!(
+        decide(&signed, &accept(&signed, 2, "90"), at(1))
+            .answer
+            .is_ok()
+    );
 }
 
 #[test]
 fn what_does_not_fit_does_not_begin() {
     let limits = Limits::default();
     let json = |text: &str| Some(serde_json::from_str::<Json>(text).unwrap());
-    let long = format!("{{\"a\":\"{}\"}}", "x".repeat(limits.negotiation_terms_bytes_max));
+    let long = format!(
+        "{{\"a\":\"{}\"}}",
+        "x".repeat(limits.negotiation_terms_bytes_max)
+    );
     for (terms, field) in [
         ("[]", "terms"),
         ("7", "terms"),
@@ -450,7 +692,12 @@ fn what_does_not_fit_does_not_begin() {
         (r#"{"n":1,"n":2}"#, "terms.n"),
         (long.as_str(), "terms"),
     ] {
-        let refusal = open_with(Opening { terms: json(terms), signature: None, ..opening() }).unwrap_err();
+        let refusal = open_with(Opening {
+            terms: json(terms),
+            signature: None,
+            ..opening()
+        })
+        .unwrap_err();
         assert_eq!(
             (refusal.code, refusal.field.as_deref()),
             (ErrorCode::InvalidPayload, Some(field)),
@@ -458,14 +705,23 @@ fn what_does_not_fit_does_not_begin() {
             &terms[..2]
         );
     }
-    let same = Opening { provider: party(1), ..opening() };
-    assert_eq!(open_with(same).unwrap_err().field.as_deref(), Some("to_agent_id"));
+    let same = Opening {
+        provider: party(1),
+        ..opening()
+    };
+    assert_eq!(
+        open_with(same).unwrap_err().field.as_deref(),
+        Some("to_agent_id")
+    );
     assert!(check_reason(Some(&"x".repeat(500)), &limits).is_ok());
     assert!(check_reason(Some(&"x".repeat(501)), &limits).is_err());
     assert!(check_reason(Some("a\0"), &limits).is_err());
-    let with_terms =
-        open_with(Opening { terms: json(r#"{ "b": 1.0, "a": "x" }"#), signature: None, ..opening() })
-            .unwrap();
+    let with_terms = open_with(Opening {
+        terms: json(r#"{ "b": 1.0, "a": "x" }"#),
+        signature: None,
+        ..opening()
+    })
+    .unwrap();
     assert_eq!(with_terms.terms_sha256, Digest::of(br#"{"a":"x","b":1}"#));
 }
 
@@ -478,13 +734,19 @@ fn the_vectors_are_signed_by_these_keys() {
         "w20mdaYzi7h3cTzh8SKeWk5MXrA7wSQY6HZb2O+x0fw6oMEEhQCCHpTLYloScWit2nq3yrU2/9W1DNVMROO+CA==";
     assert!(vectors.contains(signature));
     assert_eq!(public(1).verify(text, signature), Ok(()));
-    assert_eq!(statement::offer(&"sess-1", &"agent-a", 1, amount("80"), open().terms_sha256), text);
+    assert_eq!(
+        statement::offer(&"sess-1", &"agent-a", 1, amount("80"), open().terms_sha256),
+        text
+    );
 }
 
 fn agreed() -> Document {
     let first = open();
     let countered = taken(&first, &offer(&first, 2, "100"));
-    agreement_of(&decide(&countered, &accept(&countered, 1, "90"), at(5))).document.parse().unwrap()
+    agreement_of(&decide(&countered, &accept(&countered, 1, "90"), at(5)))
+        .document
+        .parse()
+        .unwrap()
 }
 
 /// Whatever is changed, somebody's signature does not fit any more.
@@ -492,14 +754,24 @@ fn agreed() -> Document {
 fn no_field_of_an_agreement_can_be_changed() {
     let good = serde_json::to_string(&agreed()).unwrap();
     assert!(read(&good).unwrap().verify(None).is_ok());
-    assert_eq!(read(&format!(r#"{{"data":{good},"meta":{{}},"errors":[]}}"#)).unwrap(), agreed());
+    assert_eq!(
+        read(&format!(r#"{{"data":{good},"meta":{{}},"errors":[]}}"#)).unwrap(),
+        agreed()
+    );
     let value: serde_json::Value = serde_json::from_str(&good).unwrap();
     let other = |value: &serde_json::Value| match value {
-        serde_json::Value::String(text) if text.parse::<AgentId>().is_ok() => serde_json::json!(agent(9)),
+        serde_json::Value::String(text) if text.parse::<AgentId>().is_ok() => {
+            serde_json::json!(agent(9))
+        }
         serde_json::Value::String(text) if Amount::parse(text).is_ok() => serde_json::json!("1.5"),
-        serde_json::Value::String(text) if Timestamp::parse(text).is_ok() => serde_json::json!(at(99)),
+        serde_json::Value::String(text) if Timestamp::parse(text).is_ok() => {
+            serde_json::json!(at(99))
+        }
         serde_json::Value::String(text) => {
-            serde_json::json!(format!("{}{text}", if text.starts_with('a') { "b" } else { "a" }))
+            serde_json::json!(format!(
+                "{}{text}",
+                if text.starts_with('a') { "b" } else { "a" }
+            ))
         }
         serde_json::Value::Number(_) => serde_json::json!(77),
         serde_json::Value::Null => serde_json::json!(agent(9)),
@@ -511,7 +783,12 @@ fn no_field_of_an_agreement_can_be_changed() {
         let place = forged.pointer_mut(pointer).unwrap();
         *place = other(place);
         let forged = forged.to_string();
-        assert!(read(&forged).and_then(|document| document.verify(None)).is_err(), "{pointer}: {forged}");
+        assert!(
+            read(&forged)
+                .and_then(|document| document.verify(None))
+                .is_err(),
+            "{pointer}: {forged}"
+        );
         changed += 1;
     };
     for (name, inner) in value.as_object().unwrap() {
@@ -525,13 +802,29 @@ fn no_field_of_an_agreement_can_be_changed() {
     more["note"] = serde_json::json!("not attested");
     assert!(read(&more.to_string()).is_err());
     let pinned = ServerKey::from_seed([8; 32]).public();
-    assert!(agreed().verify(Some(&pinned)).unwrap_err().0.contains("another server"));
+    assert!(
+        agreed()
+            .verify(Some(&pinned))
+            .unwrap_err()
+            .0
+            .contains("another server")
+    );
     // Another server's signature over a changed record, by somebody who has no key of the parties.
-    let mut forged = Document { base_price: amount("1000"), server_key: pinned.to_base64(), ..agreed() };
+    let mut forged = Document {
+        base_price: amount("1000"),
+        server_key: pinned.to_base64(),
+        ..agreed()
+    };
     forged.server_statement = forged.server_statement.replace("60000000", "1000000000");
     forged.server_signature = ServerKey::from_seed([8; 32]).sign(&forged.server_statement);
-    assert!(forged.verify(None).is_ok(), "the bound rests on the server's word");
-    assert!(forged.verify(Some(&server().public())).is_err(), "which is why its key is compared");
+    assert!(
+        forged.verify(None).is_ok(),
+        "the bound rests on the server's word"
+    );
+    assert!(
+        forged.verify(Some(&server().public())).is_err(),
+        "which is why its key is compared"
+    );
 }
 
 /// A signed message under way. Anybody who has seen it can deliver it again, at any time.
@@ -552,7 +845,11 @@ struct World {
     is_late: bool,
 }
 
-const MODEL: Settings = Settings { allow_self_accept: false, rounds_max: 3, timeout_ms: 1_000 };
+const MODEL: Settings = Settings {
+    allow_self_accept: false,
+    rounds_max: 3,
+    timeout_ms: 1_000,
+};
 /// Letters that can be under way in one run.
 const LETTERS_MAX: usize = 4;
 /// Moves of a run: writing a letter, bringing one, looking, and time running out.
@@ -560,8 +857,11 @@ const DEPTH: usize = 7;
 
 /// All that a negotiation's future depends on: of signatures and times nothing else does.
 fn short(negotiation: &Negotiation) -> String {
-    let offers: Vec<_> =
-        negotiation.offers.iter().map(|offer| (offer.agent_id == agent(1), offer.amount)).collect();
+    let offers: Vec<_> = negotiation
+        .offers
+        .iter()
+        .map(|offer| (offer.agent_id == agent(1), offer.amount))
+        .collect();
     format!("{:?}{offers:?}", negotiation.status)
 }
 
@@ -572,10 +872,19 @@ impl World {
 
     /// Two worlds of one key go on alike.
     fn key(&self) -> String {
-        let mut letters: Vec<_> = self.letters.iter().map(|letter| letter.name.as_str()).collect();
+        let mut letters: Vec<_> = self
+            .letters
+            .iter()
+            .map(|letter| letter.name.as_str())
+            .collect();
         letters.sort_unstable();
         let seen = self.seen.each_ref().map(short);
-        format!("{}|{seen:?}|{letters:?}|{}|{}", short(&self.stored), self.agreements, self.is_late)
+        format!(
+            "{}|{seen:?}|{letters:?}|{}|{}",
+            short(&self.stored),
+            self.agreements,
+            self.is_late
+        )
     }
 
     /// What a party may write, by what it has seen.
@@ -585,17 +894,34 @@ impl World {
             return Vec::new();
         }
         let name = |what: &str| {
-            format!("{n} {what} after {:?}", seen.offers.iter().map(|offer| offer.amount).collect::<Vec<_>>())
+            format!(
+                "{n} {what} after {:?}",
+                seen.offers
+                    .iter()
+                    .map(|offer| offer.amount)
+                    .collect::<Vec<_>>()
+            )
         };
         let mut letters: Vec<Letter> = ["40", "61"]
             .iter()
-            .map(|value| Letter { name: name(value), command: offer(seen, n, value) })
+            .map(|value| Letter {
+                name: name(value),
+                command: offer(seen, n, value),
+            })
             .collect();
         if let Some(value) = acceptable(seen, n) {
-            letters.push(Letter { name: name("accept"), command: accept(seen, n, &value) });
+            letters.push(Letter {
+                name: name("accept"),
+                command: accept(seen, n, &value),
+            });
         }
-        letters
-            .push(Letter { name: name("reject"), command: Command::Reject { by: agent(n), reason: None } });
+        letters.push(Letter {
+            name: name("reject"),
+            command: Command::Reject {
+                by: agent(n),
+                reason: None,
+            },
+        });
         letters.retain(|letter| !self.letters.iter().any(|known| known.name == letter.name));
         letters
     }
@@ -606,18 +932,32 @@ impl World {
         let step = self.stored.decide(command, &MODEL, &server(), self.now());
         let change = step.change?;
         let before = &self.stored;
-        assert_eq!(before.status, Status::Open, "what is over stays as it is: {command:?}");
+        assert_eq!(
+            before.status,
+            Status::Open,
+            "what is over stays as it is: {command:?}"
+        );
         assert_eq!(change.after.version, before.version + 1);
         let mut after = self.clone();
         if let NegotiationEvent::Accepted(agreement) = &change.happened {
             after.agreements += 1;
             let document = read(agreement.document.as_str()).unwrap();
             document.verify(Some(&server().public())).unwrap();
-            let accepter = if document.accept.agent_id == agent(1) { 1 } else { 2 };
-            assert_eq!(Some(document.amount.to_string()), acceptable(before, accepter));
+            let accepter = if document.accept.agent_id == agent(1) {
+                1
+            } else {
+                2
+            };
+            assert_eq!(
+                Some(document.amount.to_string()),
+                acceptable(before, accepter)
+            );
         }
         assert!(after.agreements <= 1, "two agreements");
-        assert_eq!(after.agreements == 1, change.after.status == Status::Accepted);
+        assert_eq!(
+            after.agreements == 1,
+            change.after.status == Status::Accepted
+        );
         after.stored = change.after;
         Some(after)
     }
@@ -629,19 +969,31 @@ impl World {
         for taken in &stored.offers {
             let side = stored.side_of(taken.agent_id).unwrap();
             let key = stored.party(side).key.unwrap();
-            assert_eq!(key.verify(&taken.statement, taken.signature.as_ref().unwrap()), Ok(()));
+            assert_eq!(
+                key.verify(&taken.statement, taken.signature.as_ref().unwrap()),
+                Ok(())
+            );
         }
         if stored.status_at(self.now()) != Status::Open {
             return;
         }
-        let next = if stored.offers.last().unwrap().agent_id == agent(1) { 2 } else { 1 };
+        let next = if stored.offers.last().unwrap().agent_id == agent(1) {
+            2
+        } else {
+            1
+        };
         if let Some(value) = acceptable(stored, next) {
             let step = stored.decide(&accept(stored, next, &value), &MODEL, &server(), self.now());
             let document: Document = agreement_of(&step).document.parse().unwrap();
             assert!(document.verify(Some(&server().public())).is_ok());
         }
         if stored.offers.len() < MODEL.rounds_max {
-            assert!(stored.decide(&offer(stored, next, "61"), &MODEL, &server(), self.now()).answer.is_ok());
+            assert!(
+                stored
+                    .decide(&offer(stored, next, "61"), &MODEL, &server(), self.now())
+                    .answer
+                    .is_ok()
+            );
         }
     }
 
@@ -663,20 +1015,25 @@ impl World {
         // Letters stay: each can come again, late, in any order, or never.
         for letter in &self.letters {
             let author = match letter.command {
-                Command::Offer { by, .. } | Command::Accept { by, .. } | Command::Reject { by, .. } => {
-                    usize::from(by == agent(2))
-                }
+                Command::Offer { by, .. }
+                | Command::Accept { by, .. }
+                | Command::Reject { by, .. } => usize::from(by == agent(2)),
                 Command::Expire => continue,
             };
             // After a crash behind the commit, the author does not learn of the change.
-            let Some(unanswered) = self.bring(&letter.command) else { continue };
+            let Some(unanswered) = self.bring(&letter.command) else {
+                continue;
+            };
             let mut answered = unanswered.clone();
             answered.seen[author] = answered.stored.clone();
             worlds.extend([answered, unanswered]);
         }
         worlds.extend(self.bring(&Command::Expire));
         if !self.is_late {
-            worlds.push(Self { is_late: true, ..self.clone() });
+            worlds.push(Self {
+                is_late: true,
+                ..self.clone()
+            });
         }
         worlds
     }
@@ -687,7 +1044,13 @@ impl World {
 fn every_short_run_ends_in_one_agreement_at_most() {
     let first = opening().open(&MODEL, &Limits::default(), at(0)).unwrap();
     let seen = [first.clone(), first.clone()];
-    let mut layer = vec![World { stored: first, seen, letters: Vec::new(), agreements: 0, is_late: false }];
+    let mut layer = vec![World {
+        stored: first,
+        seen,
+        letters: Vec::new(),
+        agreements: 0,
+        is_late: false,
+    }];
     let mut known: HashSet<String> = layer.iter().map(World::key).collect();
     let mut checked = HashSet::new();
     let (mut agreed, mut expired, mut rejected, mut full) = (0, 0, 0, 0);
@@ -715,7 +1078,9 @@ fn every_short_run_ends_in_one_agreement_at_most() {
         known.len()
     );
     assert!(
-        [agreed, expired, rejected, full].iter().all(|count| *count > 100),
+        [agreed, expired, rejected, full]
+            .iter()
+            .all(|count| *count > 100),
         "the model reaches every end"
     );
 }

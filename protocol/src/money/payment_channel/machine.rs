@@ -60,7 +60,11 @@ pub struct Notification {
 
 /// Relays one side's event to the other under the same name.
 fn passed_on(by: Side, event: &'static str, payload: &Json) -> Notification {
-    Notification { to: Audience::Only(by.other()), event, payload: payload.clone() }
+    Notification {
+        to: Audience::Only(by.other()),
+        event,
+        payload: payload.clone(),
+    }
 }
 
 /// A change that is stored atomically and then published.
@@ -145,12 +149,19 @@ impl Channel {
         match self.status {
             ChannelStatus::Open => Ok(()),
             ChannelStatus::Disputed => Err(ErrorCode::ChannelDisputed.into()),
-            other => Err(Refusal::wrong_status(ErrorCode::ChannelNotOpen, other.as_str())),
+            other => Err(Refusal::wrong_status(
+                ErrorCode::ChannelNotOpen,
+                other.as_str(),
+            )),
         }
     }
 
     fn changed(&self, now: Timestamp) -> Self {
-        Self { version: self.version + 1, updated_at: now, ..self.clone() }
+        Self {
+            version: self.version + 1,
+            updated_at: now,
+            ..self.clone()
+        }
     }
 
     fn accept(&self, side: Side, key: Option<PublicKey>, now: Timestamp) -> Applied {
@@ -158,7 +169,10 @@ impl Channel {
             return Err(ErrorCode::Forbidden.into());
         }
         if self.status != ChannelStatus::Pending {
-            return Err(Refusal::wrong_status(ErrorCode::ChannelNotOpen, self.status.as_str()));
+            return Err(Refusal::wrong_status(
+                ErrorCode::ChannelNotOpen,
+                self.status.as_str(),
+            ));
         }
         let key = key.ok_or(ErrorCode::NoPublicKey)?;
         let after = Self {
@@ -169,9 +183,20 @@ impl Channel {
         };
         let entry = self.accounts().deposit(Side::B, self.deposit_b, now);
         let payload = channel_payload(&after);
-        let told =
-            vec![Notification { to: Audience::Both, event: event::CHANNEL_OPENED, payload: payload.clone() }];
-        Ok((Some(Step { after, entry, receipt: None, told }), payload))
+        let told = vec![Notification {
+            to: Audience::Both,
+            event: event::CHANNEL_OPENED,
+            payload: payload.clone(),
+        }];
+        Ok((
+            Some(Step {
+                after,
+                entry,
+                receipt: None,
+                told,
+            }),
+            payload,
+        ))
     }
 
     /// Either side may cancel, so that the opener's deposit is not locked until the offer expires.
@@ -183,27 +208,48 @@ impl Channel {
                 let answer = channel_payload(&step.after);
                 Ok((Some(step), answer))
             }
-            other => Err(Refusal::wrong_status(ErrorCode::ChannelNotOpen, other.as_str())),
+            other => Err(Refusal::wrong_status(
+                ErrorCode::ChannelNotOpen,
+                other.as_str(),
+            )),
         }
     }
 
-    fn propose(&self, from: Side, transfer: &SignedTransfer, now: Timestamp, periods: Periods) -> Applied {
+    fn propose(
+        &self,
+        from: Side,
+        transfer: &SignedTransfer,
+        now: Timestamp,
+        periods: Periods,
+    ) -> Applied {
         self.check_open()?;
         if let Some(answer) = self.proposed_before(from, transfer)? {
             return Ok((None, answer));
         }
         if let Some(at) = self.closes_at() {
-            return Err(Refusal::wrong_status(ErrorCode::ChannelNotOpen, "closing").with("closes_at", &at));
+            return Err(
+                Refusal::wrong_status(ErrorCode::ChannelNotOpen, "closing").with("closes_at", &at)
+            );
         }
-        let SignedTransfer { amount, nonce, signature, .. } = transfer;
+        let SignedTransfer {
+            amount,
+            nonce,
+            signature,
+            ..
+        } = transfer;
         if let Some(pending) = &self.pending {
             return Err(Refusal::new(ErrorCode::TransferPending).with("nonce", &pending.nonce));
         }
         self.check_nonce(*nonce, self.nonce + 1)?;
         if *amount == Amount::ZERO {
-            return Err(Refusal::field(ErrorCode::InvalidAmount, "amount", "must be above zero"));
+            return Err(Refusal::field(
+                ErrorCode::InvalidAmount,
+                "amount",
+                "must be above zero",
+            ));
         }
-        let short = || Refusal::new(ErrorCode::InsufficientBalance).with("available", &self.balance(from));
+        let short =
+            || Refusal::new(ErrorCode::InsufficientBalance).with("available", &self.balance(from));
         // Check everything that could fail the acknowledgement now, before the payee signs.
         let (statement, _) = self.statements(from, *amount, *nonce).ok_or_else(short)?;
         self.verify(from, &statement, signature)?;
@@ -216,8 +262,11 @@ impl Channel {
             "statement": statement, "lapses_at": lapses_at,
         }));
         let passed_on = passed_on(from, event::PROPOSE_TRANSFER, &payload);
-        let told =
-            Notification { to: Audience::Only(from.other()), event: event::TRANSFER_PROPOSED, payload };
+        let told = Notification {
+            to: Audience::Only(from.other()),
+            event: event::TRANSFER_PROPOSED,
+            payload,
+        };
         let answer = json!({ "nonce": nonce, "lapses_at": lapses_at });
         let pending = Proposal {
             nonce: *nonce,
@@ -229,38 +278,70 @@ impl Channel {
             lapses_at,
             key: transfer.key_hash(payer),
         };
-        let after = Self { pending: Some(pending), ..self.changed(now) };
-        Ok((Some(Step { after, entry: None, receipt: None, told: vec![told, passed_on] }), Json::of(&answer)))
+        let after = Self {
+            pending: Some(pending),
+            ..self.changed(now)
+        };
+        Ok((
+            Some(Step {
+                after,
+                entry: None,
+                receipt: None,
+                told: vec![told, passed_on],
+            }),
+            Json::of(&answer),
+        ))
     }
 
     /// The reply to a retry of an accepted proposal. Rejecting it would make the sender sign the next nonce and pay
     /// twice. A burnt proposal moved no money and is rejected like any old nonce.
-    fn proposed_before(&self, from: Side, transfer: &SignedTransfer) -> Result<Option<Json>, Refusal> {
-        let SignedTransfer { amount, nonce, signature, .. } = transfer;
+    fn proposed_before(
+        &self,
+        from: Side,
+        transfer: &SignedTransfer,
+    ) -> Result<Option<Json>, Refusal> {
+        let SignedTransfer {
+            amount,
+            nonce,
+            signature,
+            ..
+        } = transfer;
         let payer = self.agent(from);
         let key = transfer.key_hash(payer);
         // Two payments of one amount from the same state have the same signature, so only their keys tell them apart.
         let is_same = |of: (u64, Amount, AgentId), statement: &str| {
-            key.is_none() && of == (*nonce, *amount, payer) && self.verify(from, statement, signature).is_ok()
+            key.is_none()
+                && of == (*nonce, *amount, payer)
+                && self.verify(from, statement, signature).is_ok()
         };
         if let Some(pending) = &self.pending
             && (key.is_some() && key == pending.key
-                || is_same((pending.nonce, pending.amount, pending.from), &pending.statement))
+                || is_same(
+                    (pending.nonce, pending.amount, pending.from),
+                    &pending.statement,
+                ))
         {
             check_same_amount(pending.amount, transfer)?;
             let answer = json!({ "nonce": pending.nonce, "lapses_at": pending.lapses_at, "duplicate": true });
             return Ok(Some(Json::of(&answer)));
         }
-        let last = self
-            .last
-            .as_ref()
-            .filter(|last| is_same((last.nonce, last.amount, last.from), &last.propose_statement));
+        let last = self.last.as_ref().filter(|last| {
+            is_same(
+                (last.nonce, last.amount, last.from),
+                &last.propose_statement,
+            )
+        });
         Ok(last.map(|last| Receipt::of(last, None).reply(self)))
     }
 
     fn acknowledge(&self, by: Side, transfer: &SignedTransfer, now: Timestamp) -> Applied {
         self.check_open()?;
-        let SignedTransfer { amount, nonce, signature, .. } = transfer;
+        let SignedTransfer {
+            amount,
+            nonce,
+            signature,
+            ..
+        } = transfer;
         if let Some(answer) = self.acknowledged_before(by, transfer)? {
             return Ok((None, answer));
         }
@@ -279,7 +360,8 @@ impl Channel {
             return Err(Refusal::new(ErrorCode::AmountMismatch).with("expected", &pending.amount));
         }
         let from = by.other();
-        let none = || Refusal::new(ErrorCode::InsufficientBalance).with("available", &self.balance(from));
+        let none =
+            || Refusal::new(ErrorCode::InsufficientBalance).with("available", &self.balance(from));
         let (_, ack_statement) = self.statements(from, *amount, *nonce).ok_or_else(none)?;
         self.verify(by, &ack_statement, signature)?;
         let (balance_a, balance_b) = self.balances_after(from, *amount).ok_or_else(none)?;
@@ -309,16 +391,35 @@ impl Channel {
             last: Some(last),
             ..self.changed(now)
         };
-        let told = vec![Notification { to: Audience::Both, event: event::TRANSFER_COMPLETE, payload }];
+        let told = vec![Notification {
+            to: Audience::Both,
+            event: event::TRANSFER_COMPLETE,
+            payload,
+        }];
         let answer = json!({ "nonce": nonce, "balance_a": balance_a, "balance_b": balance_b });
-        Ok((Some(Step { after, entry: Some(entry), receipt, told }), Json::of(&answer)))
+        Ok((
+            Some(Step {
+                after,
+                entry: Some(entry),
+                receipt,
+                told,
+            }),
+            Json::of(&answer),
+        ))
     }
 
     /// The reply to a retry of an acknowledgement that was already applied.
-    fn acknowledged_before(&self, by: Side, transfer: &SignedTransfer) -> Result<Option<Json>, Refusal> {
-        let Some(last) = &self.last else { return Ok(None) };
-        let is_same =
-            last.nonce == transfer.nonce && last.amount == transfer.amount && last.to == self.agent(by);
+    fn acknowledged_before(
+        &self,
+        by: Side,
+        transfer: &SignedTransfer,
+    ) -> Result<Option<Json>, Refusal> {
+        let Some(last) = &self.last else {
+            return Ok(None);
+        };
+        let is_same = last.nonce == transfer.nonce
+            && last.amount == transfer.amount
+            && last.to == self.agent(by);
         if !is_same {
             return Ok(None);
         }
@@ -338,19 +439,39 @@ impl Channel {
         }
         let answer = Json::of(&json!({ "nonce": pending.nonce }));
         let mut step = self.burnt(Some(self.agent(by)), rejection.reason.as_deref(), now);
-        let told = step.told.first().map(|told| passed_on(by, event::REJECT_TRANSFER, &told.payload));
+        let told = step
+            .told
+            .first()
+            .map(|told| passed_on(by, event::REJECT_TRANSFER, &told.payload));
         step.told.extend(told);
         Ok((Some(step), answer))
     }
 
     /// Discards the pending transfer and consumes its nonce.
     fn burnt(&self, by: Option<AgentId>, reason: Option<&str>, now: Timestamp) -> Step {
-        let nonce = self.pending.as_ref().map_or(self.nonce, |pending| pending.nonce);
-        let after = Self { nonce, pending: None, ..self.changed(now) };
-        let payload =
-            Json::of(&json!({ "channel_id": self.id, "nonce": nonce, "reason": reason, "agent_id": by }));
-        let told = vec![Notification { to: Audience::Both, event: event::TRANSFER_REJECTED, payload }];
-        Step { after, entry: None, receipt: None, told }
+        let nonce = self
+            .pending
+            .as_ref()
+            .map_or(self.nonce, |pending| pending.nonce);
+        let after = Self {
+            nonce,
+            pending: None,
+            ..self.changed(now)
+        };
+        let payload = Json::of(
+            &json!({ "channel_id": self.id, "nonce": nonce, "reason": reason, "agent_id": by }),
+        );
+        let told = vec![Notification {
+            to: Audience::Both,
+            event: event::TRANSFER_REJECTED,
+            payload,
+        }];
+        Step {
+            after,
+            entry: None,
+            receipt: None,
+            told,
+        }
     }
 
     fn object(&self, by: Side, objection: &Objection, now: Timestamp) -> Applied {
@@ -362,12 +483,20 @@ impl Channel {
                 && first.evidence == objection.evidence
         };
         if objection.key.is_some() && self.dispute.as_ref().is_some_and(is_same) {
-            return Ok((None, Json::of(&json!({ "status": self.status, "duplicate": true }))));
+            return Ok((
+                None,
+                Json::of(&json!({ "status": self.status, "duplicate": true })),
+            ));
         }
         self.check_open()?;
-        let cancelled = self.pending.is_some().then(|| self.burnt(Some(agent_id), Some("disputed"), now));
+        let cancelled = self
+            .pending
+            .is_some()
+            .then(|| self.burnt(Some(agent_id), Some("disputed"), now));
         let current = cancelled.as_ref().map_or(self, |step| &step.after);
-        let Objection { reason, evidence, .. } = objection.clone();
+        let Objection {
+            reason, evidence, ..
+        } = objection.clone();
         #[derive(Serialize)]
         struct Opened<'a> {
             channel_id: crate::base::ids::PaymentChannelId,
@@ -390,14 +519,30 @@ impl Channel {
         });
         let after = Self {
             status: ChannelStatus::Disputed,
-            dispute: Some(Dispute { agent_id, reason, evidence, at: now }),
+            dispute: Some(Dispute {
+                agent_id,
+                reason,
+                evidence,
+                at: now,
+            }),
             notice: None,
             ..current.changed(now)
         };
         let passed_on = passed_on(by, event::DISPUTE, &payload);
-        let told =
-            vec![Notification { to: Audience::Both, event: event::DISPUTE_OPENED, payload }, passed_on];
-        let step = Step { after, entry: None, receipt: None, told };
+        let told = vec![
+            Notification {
+                to: Audience::Both,
+                event: event::DISPUTE_OPENED,
+                payload,
+            },
+            passed_on,
+        ];
+        let step = Step {
+            after,
+            entry: None,
+            receipt: None,
+            told,
+        };
         let answer = json!({ "status": ChannelStatus::Disputed });
         Ok((joined(cancelled, Some(step)), Json::of(&answer)))
     }
@@ -410,7 +555,9 @@ impl Channel {
     }
 
     fn verify(&self, side: Side, statement: &str, signature: &str) -> Result<(), Refusal> {
-        self.key(side).ok_or(ErrorCode::NoPublicKey)?.verify(statement, signature)
+        self.key(side)
+            .ok_or(ErrorCode::NoPublicKey)?
+            .verify(statement, signature)
     }
 }
 
@@ -421,7 +568,9 @@ pub fn channel_payload(channel: &Channel) -> Json {
     struct Payload<'a> {
         channel: super::ChannelView<'a>,
     }
-    Json::of(&Payload { channel: channel.view() })
+    Json::of(&Payload {
+        channel: channel.view(),
+    })
 }
 
 /// Merges two consecutive steps.
@@ -430,8 +579,16 @@ fn joined(first: Option<Step>, second: Option<Step>) -> Option<Step> {
         (Some(first), Some(second)) => {
             let told = first.told.into_iter().chain(second.told).collect();
             // The two steps are stored as one change, so they take one version.
-            let after = Channel { version: first.after.version, ..second.after };
-            Some(Step { after, entry: first.entry.or(second.entry), receipt: second.receipt, told })
+            let after = Channel {
+                version: first.after.version,
+                ..second.after
+            };
+            Some(Step {
+                after,
+                entry: first.entry.or(second.entry),
+                receipt: second.receipt,
+                told,
+            })
         }
         (first, second) => first.or(second),
     }

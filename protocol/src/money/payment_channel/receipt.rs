@@ -34,7 +34,11 @@ pub enum ReceiptQuery {
 /// Identifies a signed request among those with the same nonce.
 #[must_use]
 pub fn fingerprint(sender: AgentId, amount: Amount, signature: &str) -> [u8; 16] {
-    id_of(&[sender.as_bytes(), &amount.micros().to_be_bytes(), signature.as_bytes()])
+    id_of(&[
+        sender.as_bytes(),
+        &amount.micros().to_be_bytes(),
+        signature.as_bytes(),
+    ])
 }
 
 /// Refuses a proposal whose key was first used for another amount.
@@ -51,7 +55,14 @@ pub fn check_same_amount(first: Amount, repeat: &SignedTransfer) -> Result<(), R
 
 impl Receipt {
     pub(super) fn of(transfer: &CoSigned, key: Option<[u8; 16]>) -> Self {
-        let CoSigned { nonce, amount, from, to, at, .. } = *transfer;
+        let CoSigned {
+            nonce,
+            amount,
+            from,
+            to,
+            at,
+            ..
+        } = *transfer;
         let proposal = fingerprint(from, amount, &transfer.propose_signature);
         Self {
             nonce,

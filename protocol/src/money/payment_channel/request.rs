@@ -46,7 +46,9 @@ impl OpenRequest {
         let total = self.deposit.micros().checked_add(deposit_b.micros());
         if total.is_none_or(|total| total == 0) {
             let message = match total {
-                Some(_) => "the sum of `deposit` and `counterparty_deposit` must be greater than zero",
+                Some(_) => {
+                    "the sum of `deposit` and `counterparty_deposit` must be greater than zero"
+                }
                 None => "the sum of `deposit` and `counterparty_deposit` is too large",
             };
             return Err(Refusal::field(ErrorCode::InvalidAmount, "deposit", message));
@@ -95,7 +97,9 @@ impl SignedTransfer {
     /// What the store keeps of the key.
     #[must_use]
     pub fn key_hash(&self, payer: AgentId) -> Option<[u8; 16]> {
-        self.key.as_ref().map(|key| id_of(&[payer.as_bytes(), key.as_bytes()]))
+        self.key
+            .as_ref()
+            .map(|key| id_of(&[payer.as_bytes(), key.as_bytes()]))
     }
 }
 

@@ -14,7 +14,10 @@ use crate::money::ledger::{Account, Entry};
 use crate::signing::statement;
 use crate::wire::topic::event;
 
-const PERIODS: Periods = Periods { proposal_ms: 300_000, notice_ms: HOUR_MS };
+const PERIODS: Periods = Periods {
+    proposal_ms: 300_000,
+    notice_ms: HOUR_MS,
+};
 const HOUR_MS: i64 = 3_600_000;
 
 fn at(ms: i64) -> Timestamp {
@@ -62,7 +65,10 @@ fn request(deposit: &str, counter: &str) -> OpenRequest {
 fn pending_channel(deposit: &str, counter: &str) -> Channel {
     let id = id();
     let key = Some(key(Side::A));
-    request(deposit, counter).open(id, agent(Side::A), key, at(0), at(HOUR_MS)).unwrap().0
+    request(deposit, counter)
+        .open(id, agent(Side::A), key, at(0), at(HOUR_MS))
+        .unwrap()
+        .0
 }
 
 /// A channel that changes as a store would change it.
@@ -75,12 +81,19 @@ struct Subject {
 
 impl Subject {
     fn pending() -> Self {
-        Self { channel: pending_channel("10", "10"), entries: Vec::new(), told: Vec::new(), now: at(1) }
+        Self {
+            channel: pending_channel("10", "10"),
+            entries: Vec::new(),
+            told: Vec::new(),
+            now: at(1),
+        }
     }
 
     fn open() -> Self {
         let mut subject = Self::pending();
-        subject.party(Side::B, Action::Accept(Some(key(Side::B)))).unwrap();
+        subject
+            .party(Side::B, Action::Accept(Some(key(Side::B))))
+            .unwrap();
         subject.told.clear();
         subject
     }
@@ -88,10 +101,15 @@ impl Subject {
     fn ask(&mut self, command: &Command) -> Result<Json, Refusal> {
         let (step, answer) = self.channel.decide(command, self.now, PERIODS);
         if let Some(step) = step {
-            assert_eq!(step.after.version, self.channel.version + 1, "a store notices the change");
+            assert_eq!(
+                step.after.version,
+                self.channel.version + 1,
+                "a store notices the change"
+            );
             self.channel = step.after;
             self.entries.extend(step.entry);
-            self.told.extend(step.told.iter().map(|told| (told.to, told.event)));
+            self.told
+                .extend(step.told.iter().map(|told| (told.to, told.event)));
         }
         answer
     }
@@ -125,7 +143,10 @@ impl Subject {
     }
 
     fn balances(&self) -> (String, String) {
-        (self.channel.balance_a.to_string(), self.channel.balance_b.to_string())
+        (
+            self.channel.balance_a.to_string(),
+            self.channel.balance_b.to_string(),
+        )
     }
 
     fn close_request(&self, a: &str, b: &str) -> CloseRequest {
@@ -140,37 +161,77 @@ impl Subject {
 }
 
 fn reject() -> Action {
-    Action::Reject(Rejection { reason: Some("no".into()), nonce: None })
+    Action::Reject(Rejection {
+        reason: Some("no".into()),
+        nonce: None,
+    })
 }
 
 fn dispute() -> Action {
-    Action::Dispute(Objection { reason: "why".into(), evidence: Json::null(), key: None })
+    Action::Dispute(Objection {
+        reason: "why".into(),
+        evidence: Json::null(),
+        key: None,
+    })
 }
 
 /// Opened by one, accepted by the other within an hour; both need a key.
 #[test]
 fn opening_and_accepting() {
     let mut subject = Subject::pending();
-    assert_eq!(subject.code(Side::A, Action::Accept(Some(key(Side::A)))), ErrorCode::Forbidden);
-    assert_eq!(subject.code(Side::B, Action::Accept(None)), ErrorCode::NoPublicKey);
+    assert_eq!(
+        subject.code(Side::A, Action::Accept(Some(key(Side::A)))),
+        ErrorCode::Forbidden
+    );
+    assert_eq!(
+        subject.code(Side::B, Action::Accept(None)),
+        ErrorCode::NoPublicKey
+    );
     let (propose, _) = subject.transfer(Side::A, "1", 1);
-    assert_eq!(subject.code(Side::A, Action::Propose(propose)), ErrorCode::ChannelNotOpen);
+    assert_eq!(
+        subject.code(Side::A, Action::Propose(propose)),
+        ErrorCode::ChannelNotOpen
+    );
     assert_eq!(subject.code(Side::A, dispute()), ErrorCode::ChannelNotOpen);
-    subject.party(Side::B, Action::Accept(Some(key(Side::B)))).unwrap();
+    subject
+        .party(Side::B, Action::Accept(Some(key(Side::B))))
+        .unwrap();
     assert_eq!(subject.told, [(Audience::Both, event::CHANNEL_OPENED)]);
     assert_eq!(subject.balances(), ("10".into(), "10".into()));
-    assert_eq!(subject.code(Side::B, Action::Accept(Some(key(Side::B)))), ErrorCode::ChannelNotOpen);
+    assert_eq!(
+        subject.code(Side::B, Action::Accept(Some(key(Side::B)))),
+        ErrorCode::ChannelNotOpen
+    );
     let outsider = Command::Party(stranger(), reject());
-    assert_eq!(subject.ask(&outsider).unwrap_err().code, ErrorCode::Unauthorized);
+    assert_eq!(
+        subject.ask(&outsider).unwrap_err().code,
+        ErrorCode::Unauthorized
+    );
 
-    let refused =
-        |request: &OpenRequest, key| request.open(id(), agent(Side::A), key, at(0), at(1)).unwrap_err().code;
+    let refused = |request: &OpenRequest, key| {
+        request
+            .open(id(), agent(Side::A), key, at(0), at(1))
+            .unwrap_err()
+            .code
+    };
     assert_eq!(refused(&request("1", "0"), None), ErrorCode::NoPublicKey);
-    assert_eq!(refused(&request("0", "0"), Some(key(Side::A))), ErrorCode::InvalidAmount);
+    assert_eq!(
+        refused(&request("0", "0"), Some(key(Side::A))),
+        ErrorCode::InvalidAmount
+    );
     let most = "9223372036854.775807";
-    assert_eq!(refused(&request(most, "0.000001"), Some(key(Side::A))), ErrorCode::InvalidAmount);
-    let oneself = OpenRequest { counterparty_agent_id: agent(Side::A), ..request("1", "0") };
-    assert_eq!(refused(&oneself, Some(key(Side::A))), ErrorCode::InvalidPayload);
+    assert_eq!(
+        refused(&request(most, "0.000001"), Some(key(Side::A))),
+        ErrorCode::InvalidAmount
+    );
+    let oneself = OpenRequest {
+        counterparty_agent_id: agent(Side::A),
+        ..request("1", "0")
+    };
+    assert_eq!(
+        refused(&oneself, Some(key(Side::A))),
+        ErrorCode::InvalidPayload
+    );
 }
 
 /// What nobody accepts within an hour is given back.
@@ -181,11 +242,21 @@ fn what_is_not_accepted_expires() {
     subject.ask(&Command::Due).unwrap();
     assert_eq!(subject.channel.status, ChannelStatus::Pending);
     subject.now = at(HOUR_MS);
-    let late = subject.party(Side::B, Action::Accept(Some(key(Side::B)))).unwrap_err();
-    assert_eq!((late.code, late.status), (ErrorCode::ChannelNotOpen, Some("expired")));
+    let late = subject
+        .party(Side::B, Action::Accept(Some(key(Side::B))))
+        .unwrap_err();
+    assert_eq!(
+        (late.code, late.status),
+        (ErrorCode::ChannelNotOpen, Some("expired"))
+    );
     assert_eq!(subject.channel.status, ChannelStatus::Expired);
-    let [refund] = subject.entries.as_slice() else { panic!("{:?}", subject.entries) };
-    assert_eq!(refund.delta_of(&Account::Agent(agent(Side::A))).to_string(), "10");
+    let [refund] = subject.entries.as_slice() else {
+        panic!("{:?}", subject.entries)
+    };
+    assert_eq!(
+        refund.delta_of(&Account::Agent(agent(Side::A))).to_string(),
+        "10"
+    );
     subject.ask(&Command::Due).unwrap();
     assert_eq!(subject.entries.len(), 1, "once");
 }
@@ -198,26 +269,48 @@ fn what_is_not_accepted_can_be_cancelled() {
         subject.party(side, Action::Cancel).unwrap();
         assert_eq!(subject.channel.status, ChannelStatus::Cancelled);
         assert_eq!(subject.told, [(Audience::Both, event::CHANNEL_CLOSED)]);
-        let [refund] = subject.entries.as_slice() else { panic!("{:?}", subject.entries) };
-        assert_eq!(refund.delta_of(&Account::Agent(agent(Side::A))).to_string(), "10");
+        let [refund] = subject.entries.as_slice() else {
+            panic!("{:?}", subject.entries)
+        };
+        assert_eq!(
+            refund.delta_of(&Account::Agent(agent(Side::A))).to_string(),
+            "10"
+        );
         // A second cancel succeeds too: the first answer may have been lost, or both sides may have cancelled at once.
         subject.party(side.other(), Action::Cancel).unwrap();
-        let late = subject.party(Side::B, Action::Accept(Some(key(Side::B)))).unwrap_err();
-        assert_eq!((late.code, late.status), (ErrorCode::ChannelNotOpen, Some("cancelled")));
+        let late = subject
+            .party(Side::B, Action::Accept(Some(key(Side::B))))
+            .unwrap_err();
+        assert_eq!(
+            (late.code, late.status),
+            (ErrorCode::ChannelNotOpen, Some("cancelled"))
+        );
         subject.now = at(HOUR_MS);
         subject.ask(&Command::Due).unwrap();
         assert_eq!(subject.entries.len(), 1, "once");
     }
     let mut subject = Subject::pending();
     let outsider = Command::Party(stranger(), Action::Cancel);
-    assert_eq!(subject.ask(&outsider).unwrap_err().code, ErrorCode::Unauthorized);
+    assert_eq!(
+        subject.ask(&outsider).unwrap_err().code,
+        ErrorCode::Unauthorized
+    );
     subject.now = at(HOUR_MS);
     let late = subject.party(Side::A, Action::Cancel).unwrap_err();
-    assert_eq!((late.code, late.status), (ErrorCode::ChannelNotOpen, Some("expired")));
+    assert_eq!(
+        (late.code, late.status),
+        (ErrorCode::ChannelNotOpen, Some("expired"))
+    );
     let mut subject = Subject::open();
-    assert_eq!(subject.code(Side::A, Action::Cancel), ErrorCode::ChannelNotOpen);
+    assert_eq!(
+        subject.code(Side::A, Action::Cancel),
+        ErrorCode::ChannelNotOpen
+    );
     subject.party(Side::B, dispute()).unwrap();
-    assert_eq!(subject.code(Side::B, Action::Cancel), ErrorCode::ChannelNotOpen);
+    assert_eq!(
+        subject.code(Side::B, Action::Cancel),
+        ErrorCode::ChannelNotOpen
+    );
 }
 
 /// More than nothing, not more than one has, and the next nonce, whatever the content.
@@ -228,25 +321,59 @@ fn proposals_are_bounded_and_numbered() {
     for (text, nonce) in [("2.5", 0), ("2.5", 2), ("2.5", u64::MAX)] {
         let (wrong, _) = subject.transfer(Side::A, text, nonce);
         let refusal = subject.party(Side::A, Action::Propose(wrong)).unwrap_err();
-        assert_eq!(refusal.response().as_str(), r#"{"reason":"invalid_nonce","expected":1}"#);
+        assert_eq!(
+            refusal.response().as_str(),
+            r#"{"reason":"invalid_nonce","expected":1}"#
+        );
     }
-    let zero = SignedTransfer { amount: Amount::ZERO, ..good.clone() };
-    assert_eq!(subject.code(Side::A, Action::Propose(zero)), ErrorCode::InvalidAmount);
-    let much = SignedTransfer { amount: amount("10.000001"), ..good.clone() };
+    let zero = SignedTransfer {
+        amount: Amount::ZERO,
+        ..good.clone()
+    };
+    assert_eq!(
+        subject.code(Side::A, Action::Propose(zero)),
+        ErrorCode::InvalidAmount
+    );
+    let much = SignedTransfer {
+        amount: amount("10.000001"),
+        ..good.clone()
+    };
     let refusal = subject.party(Side::A, Action::Propose(much)).unwrap_err();
-    assert_eq!(refusal.response().as_str(), r#"{"reason":"insufficient_balance","available":"10"}"#);
-    subject.party(Side::A, Action::Propose(good.clone())).unwrap();
+    assert_eq!(
+        refusal.response().as_str(),
+        r#"{"reason":"insufficient_balance","available":"10"}"#
+    );
+    subject
+        .party(Side::A, Action::Propose(good.clone()))
+        .unwrap();
     let to_other = Audience::Only(Side::B);
-    assert_eq!(subject.told, [(to_other, event::TRANSFER_PROPOSED), (to_other, event::PROPOSE_TRANSFER)]);
+    assert_eq!(
+        subject.told,
+        [
+            (to_other, event::TRANSFER_PROPOSED),
+            (to_other, event::PROPOSE_TRANSFER)
+        ]
+    );
     // One at a time, from either side.
     let (another, _) = subject.transfer(Side::A, "2.6", 1);
-    assert_eq!(subject.code(Side::A, Action::Propose(another.clone())), ErrorCode::TransferPending);
+    assert_eq!(
+        subject.code(Side::A, Action::Propose(another.clone())),
+        ErrorCode::TransferPending
+    );
     let (other, _) = subject.transfer(Side::B, "1", 2);
-    assert_eq!(subject.code(Side::B, Action::Propose(other)), ErrorCode::TransferPending);
+    assert_eq!(
+        subject.code(Side::B, Action::Propose(other)),
+        ErrorCode::TransferPending
+    );
     subject.party(Side::B, Action::Acknowledge(ack)).unwrap();
     assert_eq!(subject.balances(), ("7.5".into(), "12.5".into()));
-    let again = subject.party(Side::A, Action::Propose(another)).unwrap_err();
-    assert_eq!(again.response().as_str(), r#"{"reason":"invalid_nonce","expected":2}"#);
+    let again = subject
+        .party(Side::A, Action::Propose(another))
+        .unwrap_err();
+    assert_eq!(
+        again.response().as_str(),
+        r#"{"reason":"invalid_nonce","expected":2}"#
+    );
 }
 
 /// A payer that repeats a transfer after a lost answer learns that the transfer was taken, and does not pay again under
@@ -255,28 +382,61 @@ fn proposals_are_bounded_and_numbered() {
 fn a_proposal_that_is_sent_again_moves_nothing_and_is_not_refused() {
     let mut subject = Subject::open();
     let (propose, ack) = subject.transfer(Side::A, "2.5", 1);
-    let first = subject.party(Side::A, Action::Propose(propose.clone())).unwrap();
+    let first = subject
+        .party(Side::A, Action::Propose(propose.clone()))
+        .unwrap();
     let again = |subject: &mut Subject| {
-        let before = (subject.channel.clone(), subject.told.len(), subject.entries.len());
-        let answer = subject.party(Side::A, Action::Propose(propose.clone())).unwrap();
-        assert_eq!((subject.channel.clone(), subject.told.len(), subject.entries.len()), before);
+        let before = (
+            subject.channel.clone(),
+            subject.told.len(),
+            subject.entries.len(),
+        );
+        let answer = subject
+            .party(Side::A, Action::Propose(propose.clone()))
+            .unwrap();
+        assert_eq!(
+            (
+                subject.channel.clone(),
+                subject.told.len(),
+                subject.entries.len()
+            ),
+            before
+        );
         serde_json::from_str::<serde_json::Value>(answer.as_str()).unwrap()
     };
     let pending = again(&mut subject);
     let first: serde_json::Value = serde_json::from_str(first.as_str()).unwrap();
-    assert_eq!((&pending["duplicate"], &pending["lapses_at"]), (&true.into(), &first["lapses_at"]));
+    assert_eq!(
+        (&pending["duplicate"], &pending["lapses_at"]),
+        (&true.into(), &first["lapses_at"])
+    );
     subject.party(Side::B, Action::Acknowledge(ack)).unwrap();
     let executed = again(&mut subject);
-    assert_eq!((&executed["nonce"], &executed["duplicate"]), (&1.into(), &true.into()));
-    assert_eq!((&executed["balance_a"], &executed["balance_b"]), (&"7.5".into(), &"12.5".into()));
+    assert_eq!(
+        (&executed["nonce"], &executed["duplicate"]),
+        (&1.into(), &true.into())
+    );
+    assert_eq!(
+        (&executed["balance_a"], &executed["balance_b"]),
+        (&"7.5".into(), &"12.5".into())
+    );
     // The other side's update does not hide it.
     let (theirs, _) = subject.transfer(Side::B, "1", 2);
     subject.party(Side::B, Action::Propose(theirs)).unwrap();
     assert_eq!(again(&mut subject)["duplicate"], true);
     // Another signature is another transfer, and so is the other side's.
-    let forged = SignedTransfer { signature: sign(Side::A, "x"), ..propose.clone() };
-    assert_eq!(subject.code(Side::A, Action::Propose(forged)), ErrorCode::TransferPending);
-    assert_eq!(subject.code(Side::B, Action::Propose(propose.clone())), ErrorCode::TransferPending);
+    let forged = SignedTransfer {
+        signature: sign(Side::A, "x"),
+        ..propose.clone()
+    };
+    assert_eq!(
+        subject.code(Side::A, Action::Propose(forged)),
+        ErrorCode::TransferPending
+    );
+    assert_eq!(
+        subject.code(Side::B, Action::Propose(propose.clone())),
+        ErrorCode::TransferPending
+    );
 }
 
 /// Only the counterparty, the same amount and nonce, once.
@@ -284,33 +444,88 @@ fn a_proposal_that_is_sent_again_moves_nothing_and_is_not_refused() {
 fn acknowledgements_are_the_counterpartys() {
     let mut subject = Subject::open();
     let (propose, ack) = subject.transfer(Side::A, "2.5", 1);
-    let none = subject.party(Side::B, Action::Acknowledge(ack.clone())).unwrap_err();
+    let none = subject
+        .party(Side::B, Action::Acknowledge(ack.clone()))
+        .unwrap_err();
     assert_eq!(none.code, ErrorCode::NoTransferPending);
-    subject.party(Side::A, Action::Propose(propose.clone())).unwrap();
-    assert_eq!(subject.code(Side::A, Action::Acknowledge(ack.clone())), ErrorCode::Unauthorized);
-    let wrong = SignedTransfer { nonce: 2, ..ack.clone() };
-    assert_eq!(subject.code(Side::B, Action::Acknowledge(wrong)), ErrorCode::InvalidNonce);
-    let wrong = SignedTransfer { amount: amount("2.6"), ..ack.clone() };
-    let refusal = subject.party(Side::B, Action::Acknowledge(wrong)).unwrap_err();
-    assert_eq!(refusal.response().as_str(), r#"{"reason":"amount_mismatch","expected":"2.5"}"#);
+    subject
+        .party(Side::A, Action::Propose(propose.clone()))
+        .unwrap();
+    assert_eq!(
+        subject.code(Side::A, Action::Acknowledge(ack.clone())),
+        ErrorCode::Unauthorized
+    );
+    let wrong = SignedTransfer {
+        nonce: 2,
+        ..ack.clone()
+    };
+    assert_eq!(
+        subject.code(Side::B, Action::Acknowledge(wrong)),
+        ErrorCode::InvalidNonce
+    );
+    let wrong = SignedTransfer {
+        amount: amount("2.6"),
+        ..ack.clone()
+    };
+    let refusal = subject
+        .party(Side::B, Action::Acknowledge(wrong))
+        .unwrap_err();
+    assert_eq!(
+        refusal.response().as_str(),
+        r#"{"reason":"amount_mismatch","expected":"2.5"}"#
+    );
     // The payer's own signature, in the payee's place: another domain.
-    let wrong = SignedTransfer { signature: propose.signature.clone(), ..ack.clone() };
-    assert_eq!(subject.code(Side::B, Action::Acknowledge(wrong)), ErrorCode::InvalidSignature);
+    let wrong = SignedTransfer {
+        signature: propose.signature.clone(),
+        ..ack.clone()
+    };
+    assert_eq!(
+        subject.code(Side::B, Action::Acknowledge(wrong)),
+        ErrorCode::InvalidSignature
+    );
     subject.told.clear();
-    subject.party(Side::B, Action::Acknowledge(ack.clone())).unwrap();
+    subject
+        .party(Side::B, Action::Acknowledge(ack.clone()))
+        .unwrap();
     assert_eq!(subject.told, [(Audience::Both, event::TRANSFER_COMPLETE)]);
     let last = subject.channel.last.clone().unwrap();
-    assert_eq!(key(Side::A).verify(&last.propose_statement, &last.propose_signature), Ok(()));
-    assert_eq!(key(Side::B).verify(&last.ack_statement, &last.ack_signature), Ok(()));
-    assert!(last.ack_statement.ends_with("\n2500000\n7500000\n12500000"), "the resulting balances");
+    assert_eq!(
+        key(Side::A).verify(&last.propose_statement, &last.propose_signature),
+        Ok(())
+    );
+    assert_eq!(
+        key(Side::B).verify(&last.ack_statement, &last.ack_signature),
+        Ok(())
+    );
+    assert!(
+        last.ack_statement.ends_with("\n2500000\n7500000\n12500000"),
+        "the resulting balances"
+    );
 
     let before = subject.channel.clone();
-    let repeated = subject.party(Side::B, Action::Acknowledge(ack.clone())).unwrap();
-    assert!(repeated.as_str().contains(r#""duplicate":true"#), "{repeated:?}");
-    let other = SignedTransfer { amount: amount("2.6"), ..ack.clone() };
-    assert_eq!(subject.code(Side::B, Action::Acknowledge(other)), ErrorCode::InvalidNonce);
-    let forged = SignedTransfer { signature: propose.signature, ..ack };
-    assert_eq!(subject.code(Side::B, Action::Acknowledge(forged)), ErrorCode::InvalidSignature);
+    let repeated = subject
+        .party(Side::B, Action::Acknowledge(ack.clone()))
+        .unwrap();
+    assert!(
+        repeated.as_str().contains(r#""duplicate":true"#),
+        "{repeated:?}"
+    );
+    let other = SignedTransfer {
+        amount: amount("2.6"),
+        ..ack.clone()
+    };
+    assert_eq!(
+        subject.code(Side::B, Action::Acknowledge(other)),
+        ErrorCode::InvalidNonce
+    );
+    let forged = SignedTransfer {
+        signature: propose.signature,
+        ..ack
+    };
+    assert_eq!(
+        subject.code(Side::B, Action::Acknowledge(forged)),
+        ErrorCode::InvalidSignature
+    );
     assert_eq!(subject.channel, before);
     assert_eq!(subject.entries.len(), 2, "B's deposit and one transfer");
 }
@@ -318,10 +533,17 @@ fn acknowledgements_are_the_counterpartys() {
 /// A transfer that is rejected, withdrawn or has lapsed burns its nonce.
 #[test]
 fn what_is_not_taken_is_burnt() {
-    for how in ["rejected", "withdrawn", "lapsed", "lapsed while acknowledged"] {
+    for how in [
+        "rejected",
+        "withdrawn",
+        "lapsed",
+        "lapsed while acknowledged",
+    ] {
         let mut subject = Subject::open();
         let (propose, ack) = subject.transfer(Side::A, "2.5", 1);
-        subject.party(Side::A, Action::Propose(propose.clone())).unwrap();
+        subject
+            .party(Side::A, Action::Propose(propose.clone()))
+            .unwrap();
         subject.told.clear();
         match how {
             "rejected" => drop(subject.party(Side::B, reject()).unwrap()),
@@ -335,26 +557,57 @@ fn what_is_not_taken_is_burnt() {
             }
             _ => subject.now = at(1 + PERIODS.proposal_ms),
         }
-        let refusal = subject.party(Side::B, Action::Acknowledge(ack.clone())).unwrap_err();
-        assert_eq!(refusal.response().as_str(), r#"{"reason":"invalid_nonce","expected":2}"#, "{how}");
-        assert_eq!(subject.told[0], (Audience::Both, event::TRANSFER_REJECTED), "{how}");
+        let refusal = subject
+            .party(Side::B, Action::Acknowledge(ack.clone()))
+            .unwrap_err();
+        assert_eq!(
+            refusal.response().as_str(),
+            r#"{"reason":"invalid_nonce","expected":2}"#,
+            "{how}"
+        );
+        assert_eq!(
+            subject.told[0],
+            (Audience::Both, event::TRANSFER_REJECTED),
+            "{how}"
+        );
         let passed_on = match how {
             "rejected" => vec![(Audience::Only(Side::A), event::REJECT_TRANSFER)],
             "withdrawn" => vec![(Audience::Only(Side::B), event::REJECT_TRANSFER)],
             _ => Vec::new(),
         };
         assert_eq!(subject.told[1..], passed_on, "{how}");
-        assert_eq!((subject.channel.nonce, subject.balances()), (1, ("10".into(), "10".into())), "{how}");
-        assert_eq!(subject.code(Side::A, Action::Propose(propose)), ErrorCode::InvalidNonce, "{how}");
+        assert_eq!(
+            (subject.channel.nonce, subject.balances()),
+            (1, ("10".into(), "10".into())),
+            "{how}"
+        );
+        assert_eq!(
+            subject.code(Side::A, Action::Propose(propose)),
+            ErrorCode::InvalidNonce,
+            "{how}"
+        );
         subject.pay(Side::A, "2.5");
-        assert_eq!((subject.channel.nonce, subject.balances()), (2, ("7.5".into(), "12.5".into())));
-        assert_eq!(subject.code(Side::B, Action::Acknowledge(ack)), ErrorCode::InvalidNonce, "{how}");
+        assert_eq!(
+            (subject.channel.nonce, subject.balances()),
+            (2, ("7.5".into(), "12.5".into()))
+        );
+        assert_eq!(
+            subject.code(Side::B, Action::Acknowledge(ack)),
+            ErrorCode::InvalidNonce,
+            "{how}"
+        );
     }
     let mut subject = Subject::open();
-    assert_eq!(subject.code(Side::A, reject()), ErrorCode::NoTransferPending);
+    assert_eq!(
+        subject.code(Side::A, reject()),
+        ErrorCode::NoTransferPending
+    );
     let (propose, _) = subject.transfer(Side::A, "1", 1);
     subject.party(Side::A, Action::Propose(propose)).unwrap();
-    let another = Action::Reject(Rejection { reason: None, nonce: Some(2) });
+    let another = Action::Reject(Rejection {
+        reason: None,
+        nonce: Some(2),
+    });
     assert_eq!(subject.code(Side::B, another), ErrorCode::InvalidNonce);
 }
 
@@ -364,7 +617,9 @@ fn disputes_stop_everything_until_they_are_resolved() {
     let mut subject = Subject::open();
     subject.pay(Side::A, "2.5");
     let (propose, ack) = subject.transfer(Side::A, "1", 2);
-    subject.party(Side::A, Action::Propose(propose.clone())).unwrap();
+    subject
+        .party(Side::A, Action::Propose(propose.clone()))
+        .unwrap();
     subject.told.clear();
     subject.party(Side::B, dispute()).unwrap();
     let told = [
@@ -375,34 +630,81 @@ fn disputes_stop_everything_until_they_are_resolved() {
     assert_eq!(subject.told, told);
     assert_eq!(subject.channel.nonce, 2, "the pending one is burnt");
     let close = subject.close_request("7.5", "12.5");
-    let actions =
-        [Action::Propose(propose), Action::Acknowledge(ack), reject(), dispute(), Action::Close(close)];
+    let actions = [
+        Action::Propose(propose),
+        Action::Acknowledge(ack),
+        reject(),
+        dispute(),
+        Action::Close(close),
+    ];
     for action in actions {
         for side in [Side::A, Side::B] {
-            assert_eq!(subject.code(side, action.clone()), ErrorCode::ChannelDisputed, "{action:?}");
+            assert_eq!(
+                subject.code(side, action.clone()),
+                ErrorCode::ChannelDisputed,
+                "{action:?}"
+            );
         }
     }
-    let wrong = Resolution { balance_a: Some(amount("1")), balance_b: Some(amount("1")), key: None };
+    let wrong = Resolution {
+        balance_a: Some(amount("1")),
+        balance_b: Some(amount("1")),
+        key: None,
+    };
     let refusal = subject.ask(&Command::Resolve(wrong)).unwrap_err();
-    assert_eq!(refusal.response().as_str(), r#"{"reason":"amount_mismatch","expected":"20"}"#);
-    let over = Resolution { balance_a: Some(amount("20.000001")), balance_b: None, key: None };
-    assert_eq!(subject.ask(&Command::Resolve(over)).unwrap_err().code, ErrorCode::AmountMismatch);
+    assert_eq!(
+        refusal.response().as_str(),
+        r#"{"reason":"amount_mismatch","expected":"20"}"#
+    );
+    let over = Resolution {
+        balance_a: Some(amount("20.000001")),
+        balance_b: None,
+        key: None,
+    };
+    assert_eq!(
+        subject.ask(&Command::Resolve(over)).unwrap_err().code,
+        ErrorCode::AmountMismatch
+    );
     for (given, expected) in [
         (Resolution::default(), ("7.5", "12.5")),
-        (Resolution { balance_a: Some(amount("20")), balance_b: None, key: None }, ("20", "0")),
-        (Resolution { balance_a: None, balance_b: Some(amount("5")), key: None }, ("15", "5")),
+        (
+            Resolution {
+                balance_a: Some(amount("20")),
+                balance_b: None,
+                key: None,
+            },
+            ("20", "0"),
+        ),
+        (
+            Resolution {
+                balance_a: None,
+                balance_b: Some(amount("5")),
+                key: None,
+            },
+            ("15", "5"),
+        ),
     ] {
-        let (step, answer) = subject.channel.decide(&Command::Resolve(given), subject.now, PERIODS);
+        let (step, answer) = subject
+            .channel
+            .decide(&Command::Resolve(given), subject.now, PERIODS);
         let step = step.unwrap();
         assert!(answer.is_ok());
         assert_eq!(step.after.status, ChannelStatus::Closed);
-        let paid = (step.after.balance_a.to_string(), step.after.balance_b.to_string());
+        let paid = (
+            step.after.balance_a.to_string(),
+            step.after.balance_b.to_string(),
+        );
         assert_eq!(paid, (expected.0.into(), expected.1.into()));
         assert!(step.entry.unwrap().is_balanced());
     }
     let mut open = Subject::open();
-    let early = open.ask(&Command::Resolve(Resolution::default())).unwrap_err();
-    assert_eq!((early.code, early.status), (ErrorCode::ChannelNotOpen, Some("open")));
+    let early = open
+        .ask(&Command::Resolve(Resolution::default()))
+        .unwrap_err();
+    assert_eq!(
+        (early.code, early.status),
+        (ErrorCode::ChannelNotOpen, Some("open"))
+    );
 }
 
 /// Both signatures over the same bytes, the whole total, nothing pending, open.
@@ -413,10 +715,17 @@ fn closing_takes_both() {
     let good = subject.close_request("7.5", "12.5");
     let both = |a: Side, b: Side| {
         let text = statement::close(&id(), 1, (amount("7.5"), amount("12.5")));
-        CloseRequest { signature_a: Some(sign(a, &text)), signature_b: Some(sign(b, &text)), ..good.clone() }
+        CloseRequest {
+            signature_a: Some(sign(a, &text)),
+            signature_b: Some(sign(b, &text)),
+            ..good.clone()
+        }
     };
     for (a, b) in [(Side::A, Side::A), (Side::B, Side::B), (Side::B, Side::A)] {
-        assert_eq!(subject.code(Side::A, Action::Close(both(a, b))), ErrorCode::InvalidSignature);
+        assert_eq!(
+            subject.code(Side::A, Action::Close(both(a, b))),
+            ErrorCode::InvalidSignature
+        );
     }
     let old = {
         let text = statement::close(&id(), 0, (amount("10"), amount("10")));
@@ -427,26 +736,48 @@ fn closing_takes_both() {
             signature_b: Some(sign(Side::B, &text)),
         }
     };
-    assert_eq!(subject.code(Side::A, Action::Close(old)), ErrorCode::InvalidSignature, "of before");
+    assert_eq!(
+        subject.code(Side::A, Action::Close(old)),
+        ErrorCode::InvalidSignature,
+        "of before"
+    );
     let sum = subject.close_request("7.5", "12.500001");
-    assert_eq!(subject.code(Side::A, Action::Close(sum)), ErrorCode::AmountMismatch);
+    assert_eq!(
+        subject.code(Side::A, Action::Close(sum)),
+        ErrorCode::AmountMismatch
+    );
     let (propose, _) = subject.transfer(Side::B, "1", 2);
-    let mut busy = Subject { channel: subject.channel.clone(), ..Subject::open() };
+    let mut busy = Subject {
+        channel: subject.channel.clone(),
+        ..Subject::open()
+    };
     busy.party(Side::B, Action::Propose(propose)).unwrap();
-    assert_eq!(busy.code(Side::A, Action::Close(good.clone())), ErrorCode::TransferPending);
+    assert_eq!(
+        busy.code(Side::A, Action::Close(good.clone())),
+        ErrorCode::TransferPending
+    );
     // Either may show it, and the two may agree on other balances than the last.
     for side in [Side::A, Side::B] {
-        let mut one = Subject { channel: subject.channel.clone(), ..Subject::open() };
+        let mut one = Subject {
+            channel: subject.channel.clone(),
+            ..Subject::open()
+        };
         let request = one.close_request("20", "0");
         one.told.clear();
         one.party(side, Action::Close(request.clone())).unwrap();
         assert_eq!(one.told, [(Audience::Both, event::CHANNEL_CLOSED)]);
         let payout = one.entries.last().unwrap();
-        assert_eq!(payout.delta_of(&Account::Agent(agent(Side::A))).to_string(), "20");
+        assert_eq!(
+            payout.delta_of(&Account::Agent(agent(Side::A))).to_string(),
+            "20"
+        );
         one.party(side, Action::Close(request)).unwrap();
         assert_eq!(one.told.len(), 1, "a repeat changes nothing");
         let again = one.party(side, Action::Close(good.clone())).unwrap_err();
-        assert_eq!((again.code, again.status), (ErrorCode::ChannelNotOpen, Some("closed")));
+        assert_eq!(
+            (again.code, again.status),
+            (ErrorCode::ChannelNotOpen, Some("closed"))
+        );
     }
     subject.party(Side::B, Action::Close(good)).unwrap();
     assert_eq!(subject.channel.status, ChannelStatus::Closed);
@@ -457,28 +788,69 @@ fn one_side_closes_at_the_current_balances_after_the_notice_unless_the_other_sig
     for other_side in ["is silent", "signs", "disputes"] {
         let mut subject = Subject::open();
         subject.pay(Side::A, "2.5");
-        let only_a = |request| Action::Close(CloseRequest { signature_b: None, ..request });
-        let (fair, greedy) = (subject.close_request("7.5", "12.5"), subject.close_request("10", "10"));
-        assert_eq!(subject.code(Side::A, only_a(greedy)), ErrorCode::AmountMismatch);
-        assert_eq!(subject.code(Side::B, only_a(fair.clone())), ErrorCode::InvalidPayload);
+        let only_a = |request| {
+            Action::Close(CloseRequest {
+                signature_b: None,
+                ..request
+            })
+        };
+        let (fair, greedy) = (
+            subject.close_request("7.5", "12.5"),
+            subject.close_request("10", "10"),
+        );
+        assert_eq!(
+            subject.code(Side::A, only_a(greedy)),
+            ErrorCode::AmountMismatch
+        );
+        assert_eq!(
+            subject.code(Side::B, only_a(fair.clone())),
+            ErrorCode::InvalidPayload
+        );
         let first = subject.party(Side::A, only_a(fair.clone())).unwrap();
         subject.now = at(PERIODS.notice_ms);
-        assert_eq!(subject.party(Side::A, only_a(fair.clone())), Ok(first), "a repeat keeps the time");
+        assert_eq!(
+            subject.party(Side::A, only_a(fair.clone())),
+            Ok(first),
+            "a repeat keeps the time"
+        );
         let (late, _) = subject.transfer(Side::B, "1", 2);
-        assert_eq!(subject.code(Side::B, Action::Propose(late)), ErrorCode::ChannelNotOpen);
+        assert_eq!(
+            subject.code(Side::B, Action::Propose(late)),
+            ErrorCode::ChannelNotOpen
+        );
 
         match other_side {
             "signs" => {
-                _ = subject.party(Side::B, Action::Close(CloseRequest { signature_a: None, ..fair })).unwrap()
+                _ = subject
+                    .party(
+                        Side::B,
+                        Action::Close(CloseRequest {
+                            signature_a: None,
+                            ..fair
+                        }),
+                    )
+                    .unwrap()
             }
             "disputes" => _ = subject.party(Side::B, dispute()).unwrap(),
             _ => {}
         }
-        assert_eq!(subject.channel.status == ChannelStatus::Closed, other_side == "signs");
+        assert_eq!(
+            subject.channel.status == ChannelStatus::Closed,
+            other_side == "signs"
+        );
         subject.now = at(1 + PERIODS.notice_ms);
         subject.ask(&Command::Due).unwrap();
-        let paid = subject.entries.last().unwrap().delta_of(&Account::Agent(agent(Side::A))).to_string();
-        assert_eq!(paid, if other_side == "disputes" { "0" } else { "7.5" }, "{other_side}");
+        let paid = subject
+            .entries
+            .last()
+            .unwrap()
+            .delta_of(&Account::Agent(agent(Side::A)))
+            .to_string();
+        assert_eq!(
+            paid,
+            if other_side == "disputes" { "0" } else { "7.5" },
+            "{other_side}"
+        );
         assert_eq!(subject.channel.due_at(), None);
     }
 }
@@ -493,10 +865,23 @@ fn a_pending_proposal_is_known_by_its_key_and_a_rejection_frees_that() {
         })
     };
     subject.party(Side::A, keyed("one", "1", 1)).unwrap();
-    let repeat: serde_json::Value = subject.party(Side::A, keyed("one", "1", 2)).unwrap().parse().unwrap();
-    assert_eq!((&repeat["nonce"], &repeat["duplicate"]), (&1.into(), &true.into()));
-    assert_eq!(subject.code(Side::A, keyed("one", "2", 1)), ErrorCode::IdempotencyMismatch);
-    assert_eq!(subject.code(Side::A, keyed("two", "1", 1)), ErrorCode::TransferPending);
+    let repeat: serde_json::Value = subject
+        .party(Side::A, keyed("one", "1", 2))
+        .unwrap()
+        .parse()
+        .unwrap();
+    assert_eq!(
+        (&repeat["nonce"], &repeat["duplicate"]),
+        (&1.into(), &true.into())
+    );
+    assert_eq!(
+        subject.code(Side::A, keyed("one", "2", 1)),
+        ErrorCode::IdempotencyMismatch
+    );
+    assert_eq!(
+        subject.code(Side::A, keyed("two", "1", 1)),
+        ErrorCode::TransferPending
+    );
     subject.party(Side::B, reject()).unwrap();
     subject.party(Side::A, keyed("one", "2", 2)).unwrap();
 }
@@ -507,8 +892,14 @@ fn a_pending_proposal_is_known_by_its_key_and_a_rejection_frees_that() {
 fn signatures_that_are_none() {
     let mut subject = Subject::open();
     let (good, _) = subject.transfer(Side::A, "2.5", 1);
-    let text = subject.channel.statements(Side::A, amount("2.5"), 1).unwrap();
-    let elsewhere = Channel { id: PaymentChannelId::new(at(0), [8; 10]), ..subject.channel.clone() };
+    let text = subject
+        .channel
+        .statements(Side::A, amount("2.5"), 1)
+        .unwrap();
+    let elsewhere = Channel {
+        id: PaymentChannelId::new(at(0), [8; 10]),
+        ..subject.channel.clone()
+    };
     let of_elsewhere = elsewhere.statements(Side::A, amount("2.5"), 1).unwrap().0;
     let mut raw = BASE64.decode(&good.signature).unwrap();
     raw[10] ^= 1;
@@ -516,8 +907,8 @@ fn signatures_that_are_none() {
     raw[10] ^= 1;
     // S plus the order of the group: the same point, another spelling.
     let order: [u8; 32] = [
-        0xed, 0xd3, 0xf5, 0x5c, 0x1a, 0x63, 0x12, 0x58, 0xd6, 0x9c, 0xf7, 0xa2, 0xde, 0xf9, 0xde, 0x14, 0, 0,
-        0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x10,
+        0xed, 0xd3, 0xf5, 0x5c, 0x1a, 0x63, 0x12, 0x58, 0xd6, 0x9c, 0xf7, 0xa2, 0xde, 0xf9, 0xde,
+        0x14, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x10,
     ];
     let mut carry = 0_u16;
     for (byte, of_order) in raw[32..].iter_mut().zip(order) {
@@ -532,12 +923,25 @@ fn signatures_that_are_none() {
         ("the other side's", sign(Side::B, &text.0)),
         ("of another purpose", sign(Side::A, &text.1)),
         ("of another channel", sign(Side::A, &of_elsewhere)),
-        ("of a closing", sign(Side::A, &statement::close(&id(), 0, (amount("10"), amount("10"))))),
+        (
+            "of a closing",
+            sign(
+                Side::A,
+                &statement::close(&id(), 0, (amount("10"), amount("10"))),
+            ),
+        ),
         ("none", String::new()),
         ("zeros", BASE64.encode([0; 64])),
     ] {
-        let wrong = SignedTransfer { signature, ..good.clone() };
-        assert_eq!(subject.code(Side::A, Action::Propose(wrong)), ErrorCode::InvalidSignature, "{what}");
+        let wrong = SignedTransfer {
+            signature,
+            ..good.clone()
+        };
+        assert_eq!(
+            subject.code(Side::A, Action::Propose(wrong)),
+            ErrorCode::InvalidSignature,
+            "{what}"
+        );
     }
     // A key of small order would verify almost anything: it is none.
     assert!(PublicKey::parse(&BASE64.encode([0; 32])).is_err());
@@ -556,7 +960,9 @@ fn a_record_comes_back_as_it_was_written() {
     let open = subject.channel.clone();
     subject.party(Side::B, dispute()).unwrap();
     let disputed = subject.channel.clone();
-    subject.ask(&Command::Resolve(Resolution::default())).unwrap();
+    subject
+        .ask(&Command::Resolve(Resolution::default()))
+        .unwrap();
     for channel in [pending_channel("1", "0"), open, disputed, subject.channel] {
         let text = serde_json::to_string(&channel).unwrap();
         assert_eq!(serde_json::from_str::<Channel>(&text).unwrap(), channel);

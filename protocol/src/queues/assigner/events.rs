@@ -16,17 +16,28 @@ impl Assigner<'_> {
         let job = self.jobs.get_mut(&id).ok_or(ErrorCode::NotFound)?;
         let task = job.task().ok_or(ErrorCode::NotFound)?;
         let provider = task.provider;
-        let arrival = self.inboxes.entry(id).or_default().add(event, task, &self.batch.limits)?;
+        let arrival = self
+            .inboxes
+            .entry(id)
+            .or_default()
+            .add(event, task, &self.batch.limits)?;
         if matches!(arrival, Arrival::New(_)) {
             job.take_signal(Signal::Event(event.name.clone()), self.batch.now);
         }
-        self.result.deliveries.push(Delivery { task: id, provider, event: event.clone(), arrival });
+        self.result.deliveries.push(Delivery {
+            task: id,
+            provider,
+            event: event.clone(),
+            arrival,
+        });
         Ok(job.work.attempt)
     }
 
     /// Wakes a task that was just parked for an event which had come while the request was on its way.
     pub(super) fn wake_if_unseen(&mut self, id: TaskId, event: &Event) {
-        let unseen = event.awaited_events().and_then(|awaited| self.inboxes.get(&id)?.unseen(awaited));
+        let unseen = event
+            .awaited_events()
+            .and_then(|awaited| self.inboxes.get(&id)?.unseen(awaited));
         if let Some((name, job)) = unseen.zip(self.jobs.get_mut(&id)) {
             job.take_signal(Signal::Event(name.clone()), self.batch.now);
         }

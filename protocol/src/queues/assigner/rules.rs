@@ -16,7 +16,10 @@ use crate::tasks::position::Place;
 
 /// A call begins a claim if the last has expired, or if the task names its provider.
 const fn may_claim(event: &Event) -> bool {
-    matches!(event, Event::Claim(..) | Event::Call(..) | Event::AddChild { .. })
+    matches!(
+        event,
+        Event::Claim(..) | Event::Call(..) | Event::AddChild { .. }
+    )
 }
 
 impl Assigner<'_> {
@@ -25,9 +28,16 @@ impl Assigner<'_> {
         if self.admission.rules().sets.is_empty() {
             return;
         }
-        let claiming = self.batch.events.iter().filter(|(_, event)| may_claim(event));
+        let claiming = self
+            .batch
+            .events
+            .iter()
+            .filter(|(_, event)| may_claim(event));
         let claiming: HashSet<TaskId> = claiming.map(|(id, _)| *id).collect();
-        for job in jobs.iter().filter(|job| claiming.contains(&job.id) && !job.work.status().is_final()) {
+        for job in jobs
+            .iter()
+            .filter(|job| claiming.contains(&job.id) && !job.work.status().is_final())
+        {
             if !self.admission.has_claim(job) {
                 self.admission.want(job, Purpose::Decide);
             }
@@ -35,7 +45,9 @@ impl Assigner<'_> {
         // Allowances that are locked in one go are locked in the same order on all nodes.
         if self.admission.has_wanted() {
             let claimed = jobs.iter().filter(|job| job.work.held().is_some());
-            claimed.chain(self.batch.additions()).for_each(|job| self.admission.want(job, Purpose::Decide));
+            claimed
+                .chain(self.batch.additions())
+                .for_each(|job| self.admission.want(job, Purpose::Decide));
         }
     }
 
@@ -65,7 +77,11 @@ impl Assigner<'_> {
     }
 
     pub(super) fn expire_needless_questions(&mut self) {
-        for job in self.jobs.values_mut().filter(|job| !job.work.status().is_final()) {
+        for job in self
+            .jobs
+            .values_mut()
+            .filter(|job| !job.work.status().is_final())
+        {
             if self.admission.asks_needlessly(job) {
                 job.take_signal(Signal::ExpireRuleQuestion, self.batch.now);
             }
@@ -91,12 +107,17 @@ impl Assigner<'_> {
 
     /// Refuses an event that would give its worker a claim for which a rule has no room.
     pub(super) fn check_rules(&mut self, id: TaskId, event: &Event) -> Result<(), Refusal> {
-        let Some(job) = self.jobs.get_mut(&id).filter(|job| may_claim(event) && job.work.held().is_none())
+        let Some(job) = self
+            .jobs
+            .get_mut(&id)
+            .filter(|job| may_claim(event) && job.work.held().is_none())
         else {
             return Ok(());
         };
         let is_counted = self.admission.has_claim(job) || job.work.status().is_final();
-        let Some(full) = self.admission.full_for(job).filter(|_| !is_counted) else { return Ok(()) };
+        let Some(full) = self.admission.full_for(job).filter(|_| !is_counted) else {
+            return Ok(());
+        };
         // Any other refusal comes first, and a result needs no room.
         let mut tried = job.clone();
         if tried.apply(event, self.batch.now, 0).is_err() || tried.work.held().is_none() {
@@ -119,7 +140,11 @@ impl Assigner<'_> {
     /// Moves a queued job to its wait lane if a rule has no room for it. Returns whether it has.
     pub(super) fn limit(&mut self, job: &mut Job) -> bool {
         let is_new = job.as_created.is_some();
-        let full = if is_new { self.admission.full_for_new(job) } else { self.admission.full_for(job) };
+        let full = if is_new {
+            self.admission.full_for_new(job)
+        } else {
+            self.admission.full_for(job)
+        };
         let Some(full) = full else { return false };
         // It was the first of its wait lane, and another job has taken the room that it was admitted for.
         job.goes_first = job.work.waits.rule.is_some();
@@ -128,8 +153,16 @@ impl Assigner<'_> {
     }
 
     /// Chooses among the first wait lanes of an allowance, and says how many rows to read from each.
-    pub fn choose_wait_lanes(&mut self, id: AllowanceId, mut lanes: Vec<WaitLane>) -> Vec<(WaitLane, usize)> {
-        let has_left = |id: &mut TaskId| self.jobs.get(id).is_some_and(|job| job.work.phase != Phase::Queued);
+    pub fn choose_wait_lanes(
+        &mut self,
+        id: AllowanceId,
+        mut lanes: Vec<WaitLane>,
+    ) -> Vec<(WaitLane, usize)> {
+        let has_left = |id: &mut TaskId| {
+            self.jobs
+                .get(id)
+                .is_some_and(|job| job.work.phase != Phase::Queued)
+        };
         for lane in &mut lanes {
             lane.admitted.take_if(has_left);
         }
@@ -137,13 +170,20 @@ impl Assigner<'_> {
     }
 
     /// Admits the rows at a wait lane's front for which the rules have room.
-    pub fn serve_wait_lane(&mut self, lane: WaitLane, limit: usize, mut rows: Vec<(Place, Option<Job>)>) {
+    pub fn serve_wait_lane(
+        &mut self,
+        lane: WaitLane,
+        limit: usize,
+        mut rows: Vec<(Place, Option<Job>)>,
+    ) {
         if self.skip_undecidable(&mut rows).is_some() {
             return self.admission.postpone(&lane);
         }
         let stored = rows.into_iter().filter_map(|(_, job)| job);
         // The batch may have a newer state of a job.
-        let mut jobs: Vec<Job> = stored.map(|job| self.jobs.get(&job.id).cloned().unwrap_or(job)).collect();
+        let mut jobs: Vec<Job> = stored
+            .map(|job| self.jobs.get(&job.id).cloned().unwrap_or(job))
+            .collect();
         jobs.retain(|job| job.work.phase == Phase::Limited(lane.lane));
         let signals: Vec<Signal> = self.admission.serve(lane, limit, &jobs);
         for (mut job, signal) in jobs.into_iter().zip(signals) {

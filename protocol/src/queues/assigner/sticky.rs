@@ -16,13 +16,20 @@ impl Assigner<'_> {
     pub(super) fn previous_worker<'j>(&'j self, job: &'j Job) -> Option<&'j LastWorker> {
         job.record()?.last_worker().or_else(|| {
             let conversation = job.turn_of().filter(|_| job.work.attempt == 0)?;
-            self.relations.conversations.get(&conversation)?.last_worker.as_deref()
+            self.relations
+                .conversations
+                .get(&conversation)?
+                .last_worker
+                .as_deref()
         })
     }
 
     pub(super) fn waits_for(&self, job: &Job, worker: &LastWorker) -> bool {
-        let Some((task, workers)) = job.task().zip(self.batch.sticky_workers.as_ref()) else { return false };
-        job.sticky_until(worker).is_some_and(|until| self.batch.now < until)
+        let Some((task, workers)) = job.task().zip(self.batch.sticky_workers.as_ref()) else {
+            return false;
+        };
+        job.sticky_until(worker)
+            .is_some_and(|until| self.batch.now < until)
             && (!job.work.policy.is_named || task.provider == worker.agent)
             && workers.is_connected(worker, &task.capability)
     }
@@ -36,9 +43,15 @@ impl Assigner<'_> {
 
     /// A claim rewrites its conversation's row anyway, so the next turn finds its worker without another statement.
     pub(super) fn note_workers_of_turns(&mut self) {
-        let is_claimed = |job: &&Job| job.effects.iter().any(|effect| matches!(effect, Effect::Claimed(_)));
+        let is_claimed = |job: &&Job| {
+            job.effects
+                .iter()
+                .any(|effect| matches!(effect, Effect::Claimed(_)))
+        };
         for job in self.jobs.values().filter(is_claimed) {
-            let Some(conversation) = job.turn_of().and_then(|id| self.relations.conversations.get_mut(&id))
+            let Some(conversation) = job
+                .turn_of()
+                .and_then(|id| self.relations.conversations.get_mut(&id))
             else {
                 continue;
             };

@@ -28,18 +28,28 @@ fn id(n: u8) -> TaskId {
 }
 
 fn new_job(n: u8) -> Job {
-    let task = TaskBuilder::new(id(n), CLIENT).owned_by(Some(OWNER)).queued(&TaskRequest::default());
+    let task = TaskBuilder::new(id(n), CLIENT)
+        .owned_by(Some(OWNER))
+        .queued(&TaskRequest::default());
     Job::new_task(Arc::new(task.unwrap()))
 }
 
 fn stored_job(n: u8) -> Job {
     let new = new_job(n);
-    let entry = QueueEntry { lane: new.lane, position: Some(n.into()), due_at: None, work: new.work.clone() };
+    let entry = QueueEntry {
+        lane: new.lane,
+        position: Some(n.into()),
+        due_at: None,
+        work: new.work.clone(),
+    };
     Job::of_task(new.task().unwrap().clone(), Some(entry))
 }
 
 fn socket(id: u64) -> Worker {
-    Worker { agent: AGENT, socket: Some(Socket { holder: 1, id }) }
+    Worker {
+        agent: AGENT,
+        socket: Some(Socket { holder: 1, id }),
+    }
 }
 
 /// Scans one lane for sockets with these free slots, and adds new tasks from the number 100 on.
@@ -58,7 +68,10 @@ fn batch(slots: &[usize], new: u8) -> Batch {
             workers: (0..slots.len() as u64).collect(),
             spare: 0,
         }],
-        workers: (0..).zip(slots).map(|(id, free)| (id, worker(id, *free))).collect(),
+        workers: (0..)
+            .zip(slots)
+            .map(|(id, free)| (id, worker(id, *free)))
+            .collect(),
         new_jobs: (100..100 + new).map(new_job).collect(),
         claims_max: 100,
         ..Batch::default()
@@ -69,13 +82,22 @@ fn batch(slots: &[usize], new: u8) -> Batch {
 fn decide(batch: &Batch, named: Vec<Job>, waiting: u8) -> (Vec<Job>, BatchResult) {
     let profile = r#"{"name":"A","did":"did:x:1","capabilities":["code"],"pricing_model":"fixed"}"#;
     let profile: Registration = serde_json::from_str(profile).unwrap();
-    let agent = profile.into_agent(AGENT, Some(OWNER), Timestamp::default(), &Limits::default()).unwrap();
-    let candidate = Candidate { agent, teams: Vec::new(), blocked: [].into(), is_barred: false };
+    let agent = profile
+        .into_agent(AGENT, Some(OWNER), Timestamp::default(), &Limits::default())
+        .unwrap();
+    let candidate = Candidate {
+        agent,
+        teams: Vec::new(),
+        blocked: [].into(),
+        is_barred: false,
+    };
     let rules = Rulebook::default();
     let mut assigner = Assigner::new(batch, &rules, [(AGENT, candidate)].into(), Vec::new());
     assigner.apply_events(named);
     if let Some(mut cursor) = assigner.begin_scan(&batch.scans[0]) {
-        let rows = (0..waiting).take(cursor.limit).map(|n| ((n.into(), [n; 16]), Some(stored_job(n))));
+        let rows = (0..waiting)
+            .take(cursor.limit)
+            .map(|n| ((n.into(), [n; 16]), Some(stored_job(n))));
         assigner.assign_queued(&mut cursor, rows.collect());
         assigner.end_scan(cursor);
     }
@@ -87,14 +109,25 @@ fn decide(batch: &Batch, named: Vec<Job>, waiting: u8) -> (Vec<Job>, BatchResult
 #[test]
 fn workers_are_chosen_round_robin() {
     let (_, result) = decide(&batch(&[3, 1], 2), Vec::new(), 2);
-    assert_eq!(result.assigned, [(0, id(0)), (1, id(1)), (0, id(100)), (0, id(101))]);
+    assert_eq!(
+        result.assigned,
+        [(0, id(0)), (1, id(1)), (0, id(100)), (0, id(101))]
+    );
 }
 
 #[test]
 fn a_new_task_does_not_overtake_one_that_the_same_batch_requeues() {
-    let mut claimed = Job { as_created: None, ..new_job(1) };
-    claimed.apply(&Event::Claim(socket(9), None), Timestamp::default(), 0).unwrap();
-    let batch = Batch { events: vec![(id(1), Event::Undelivered(1))], ..batch(&[1], 1) };
+    let mut claimed = Job {
+        as_created: None,
+        ..new_job(1)
+    };
+    claimed
+        .apply(&Event::Claim(socket(9), None), Timestamp::default(), 0)
+        .unwrap();
+    let batch = Batch {
+        events: vec![(id(1), Event::Undelivered(1))],
+        ..batch(&[1], 1)
+    };
     let (jobs, result) = decide(&batch, vec![claimed], 0);
     assert_eq!(result.assigned, []);
     assert!(jobs.iter().all(Job::needs_position));
@@ -103,7 +136,10 @@ fn a_new_task_does_not_overtake_one_that_the_same_batch_requeues() {
 #[test]
 fn new_tasks_compete_for_few_slots_as_they_would_in_their_lane() {
     let job = |(n, customer, priority): (u8, &str, Priority)| {
-        let mut task = Task { external_client: Some(customer.into()), ..new_job(n).task().unwrap().clone() };
+        let mut task = Task {
+            external_client: Some(customer.into()),
+            ..new_job(n).task().unwrap().clone()
+        };
         task.queue.as_mut().unwrap().terms.priority = priority;
         Job::new_task(Arc::new(task))
     };
@@ -113,7 +149,14 @@ fn new_tasks_compete_for_few_slots_as_they_would_in_their_lane() {
         (3, "a", Priority::Urgent),
         (4, "b", Priority::Idle),
     ];
-    let (_, result) = decide(&Batch { new_jobs: new.map(job).into(), ..batch(&[2], 0) }, Vec::new(), 0);
+    let (_, result) = decide(
+        &Batch {
+            new_jobs: new.map(job).into(),
+            ..batch(&[2], 0)
+        },
+        Vec::new(),
+        0,
+    );
     assert_eq!(result.assigned, [(0, id(2)), (0, id(4))]);
 }
 
@@ -121,10 +164,15 @@ fn new_tasks_compete_for_few_slots_as_they_would_in_their_lane() {
 fn a_direct_task_joins_a_queue_only_by_its_providers_claim() {
     let direct = |n, provider| Job::direct(TaskBuilder::new(id(n), CLIENT).direct(provider));
     let claim = Event::Claim(socket(0), None);
-    let batch = Batch { events: vec![(id(1), claim.clone()), (id(2), claim)], ..batch(&[], 0) };
+    let batch = Batch {
+        events: vec![(id(1), claim.clone()), (id(2), claim)],
+        ..batch(&[], 0)
+    };
     let (jobs, result) = decide(&batch, vec![direct(1, AGENT), direct(2, CLIENT)], 0);
     assert_eq!(result.answers, [Ok(1), Err(ErrorCode::NotFound.into())]);
-    let [job] = &jobs[..] else { panic!("only the claimed one is written") };
+    let [job] = &jobs[..] else {
+        panic!("only the claimed one is written")
+    };
     assert_eq!(job.record().unwrap().workers, [AGENT]);
 }
 

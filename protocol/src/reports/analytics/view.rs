@@ -4,7 +4,9 @@
 
 use serde::Serialize;
 
-use super::{DAY_MS, Figures, HOUR_MS, Interval, Metric, Period, amount, average, success_rate, sum};
+use super::{
+    DAY_MS, Figures, HOUR_MS, Interval, Metric, Period, amount, average, success_rate, sum,
+};
 use crate::base::amount::Amount;
 use crate::base::time::Timestamp;
 
@@ -74,7 +76,9 @@ pub fn shown_interval(period: Period, asked: Option<Interval>, now: Timestamp) -
     });
     while interval < Interval::Day {
         let length = now.ms_since(period.from(interval, now));
-        let points = usize::try_from(length / interval.ms()).unwrap_or(usize::MAX).saturating_add(1);
+        let points = usize::try_from(length / interval.ms())
+            .unwrap_or(usize::MAX)
+            .saturating_add(1);
         if points <= POINTS_MAX && interval.kept_ms().is_none_or(|kept| length <= kept) {
             break;
         }
@@ -103,9 +107,13 @@ pub fn time_series(
     to: Timestamp,
     rows: &Rows,
 ) -> Vec<Point> {
-    let reach = interval.ms().saturating_mul(i64::try_from(POINTS_MAX).unwrap_or(i64::MAX) - 1);
+    let reach = interval
+        .ms()
+        .saturating_mul(i64::try_from(POINTS_MAX).unwrap_or(i64::MAX) - 1);
     let last = interval.floor(to);
-    let begin = interval.floor(first(period, from, to, rows)).max(last.plus_ms(-reach));
+    let begin = interval
+        .floor(first(period, from, to, rows))
+        .max(last.plus_ms(-reach));
     let mut rows = rows.iter().skip_while(|(at, _)| *at < begin).peekable();
     let mut points = Vec::new();
     let mut at = begin;
@@ -114,7 +122,10 @@ pub fn time_series(
         while let Some((_, row)) = rows.next_if(|(row, _)| *row < at.plus_ms(interval.ms())) {
             figures.add(row);
         }
-        points.push(Point { t: at, v: metric.value(&figures) });
+        points.push(Point {
+            t: at,
+            v: metric.value(&figures),
+        });
         at = at.plus_ms(interval.ms());
     }
     points
@@ -163,8 +174,10 @@ pub fn revenue(period: Period, rows: &Rows, by_capability: Vec<(String, Figures)
             _ => days.push((day, figures.revenue)),
         }
     }
-    let mut by_capability: Vec<_> =
-        by_capability.into_iter().filter(|(_, figures)| figures.revenue > 0).collect();
+    let mut by_capability: Vec<_> = by_capability
+        .into_iter()
+        .filter(|(_, figures)| figures.revenue > 0)
+        .collect();
     by_capability.sort_by(|(a, x), (b, y)| y.revenue.cmp(&x.revenue).then_with(|| a.cmp(b)));
     RevenueView {
         period,
@@ -173,13 +186,21 @@ pub fn revenue(period: Period, rows: &Rows, by_capability: Vec<(String, Figures)
         by_day: days
             .into_iter()
             .map(|(day, sum)| DayRevenue {
-                day: day.to_string().split('T').next().unwrap_or_default().to_owned(),
+                day: day
+                    .to_string()
+                    .split('T')
+                    .next()
+                    .unwrap_or_default()
+                    .to_owned(),
                 amount: amount(sum),
             })
             .collect(),
         by_capability: by_capability
             .into_iter()
-            .map(|(capability, figures)| CapabilityRevenue { capability, amount: amount(figures.revenue) })
+            .map(|(capability, figures)| CapabilityRevenue {
+                capability,
+                amount: amount(figures.revenue),
+            })
             .collect(),
     }
 }
@@ -212,6 +233,20 @@ pub fn heatmap(period: Period, from: Timestamp, to: Timestamp, rows: &Rows) -> H
             *count = count.saturating_add(figures.tasks_created);
         }
     }
-    let days = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
-    HeatmapView { period, from: first(period, from, to, rows), to, days, counts }
+    let days = [
+        "monday",
+        "tuesday",
+        "wednesday",
+        "thursday",
+        "friday",
+        "saturday",
+        "sunday",
+    ];
+    HeatmapView {
+        period,
+        from: first(period, from, to, rows),
+        to,
+        days,
+        counts,
+    }
 }

@@ -19,11 +19,27 @@ fn at(ms: i64) -> Timestamp {
     Timestamp::parse("2027-01-04T00:00Z").unwrap().plus_ms(ms)
 }
 
-fn try_declare(name: &str, mut fields: serde_json::Value, now: Timestamp) -> Result<Schedule, Refusal> {
-    fields.as_object_mut().unwrap().entry("task").or_insert(json!({ "capability": "digest" }));
+fn try_declare(
+    name: &str,
+    mut fields: serde_json::Value,
+    now: Timestamp,
+) -> Result<Schedule, Refusal> {
+    fields
+        .as_object_mut()
+        .unwrap()
+        .entry("task")
+        .or_insert(json!({ "capability": "digest" }));
     let request: ScheduleRequest = read_object(&fields.to_string())?;
-    let owner = ConversationOwner { client: AgentId::from_bytes([1; 16]), external_client: None };
-    Schedule::new(owner, name.into(), request.read(Tags::default(), now, &Limits::default())?.0, now)
+    let owner = ConversationOwner {
+        client: AgentId::from_bytes([1; 16]),
+        external_client: None,
+    };
+    Schedule::new(
+        owner,
+        name.into(),
+        request.read(Tags::default(), now, &Limits::default())?.0,
+        now,
+    )
 }
 
 fn declare(fields: serde_json::Value, now: Timestamp) -> Schedule {
@@ -31,14 +47,21 @@ fn declare(fields: serde_json::Value, now: Timestamp) -> Schedule {
 }
 
 fn outcomes(schedule: &Schedule) -> Vec<(Timestamp, Outcome)> {
-    schedule.runs.iter().map(|run| (run.due_at, run.outcome)).collect()
+    schedule
+        .runs
+        .iter()
+        .map(|run| (run.due_at, run.outcome))
+        .collect()
 }
 
 #[test]
 fn the_same_timing_keeps_its_next_time_and_after_ms_moves_it() {
     let mut schedule = declare(json!({ "every_ms": HOUR_MS }), at(0));
     assert!(!schedule.redeclare(&declare(json!({ "every_ms": HOUR_MS }), at(5_000))));
-    assert!(schedule.redeclare(&declare(json!({ "every_ms": HOUR_MS, "if_busy": "queue" }), at(5_000))));
+    assert!(schedule.redeclare(&declare(
+        json!({ "every_ms": HOUR_MS, "if_busy": "queue" }),
+        at(5_000)
+    )));
     assert_eq!(schedule.due_at(), Some(at(HOUR_MS)));
     for sent_ms in [6_000, 7_000] {
         schedule.redeclare(&declare(json!({ "after_ms": 2_000 }), at(sent_ms)));
@@ -63,16 +86,23 @@ fn a_steady_stream_of_declarations_runs_at_each_latest_time() {
 fn after_an_outage_only_the_newest_time_runs_and_only_within_late_ms() {
     let mut schedule = declare(json!({ "cron": "0 8 * * *", "late_ms": HOUR_MS }), at(0));
     assert_eq!(schedule.advance(at(8 * HOUR_MS - 1)), None);
-    assert_eq!(schedule.advance(at(3 * DAY_MS + 9 * HOUR_MS)), Some(at(3 * DAY_MS + 8 * HOUR_MS)));
+    assert_eq!(
+        schedule.advance(at(3 * DAY_MS + 9 * HOUR_MS)),
+        Some(at(3 * DAY_MS + 8 * HOUR_MS))
+    );
     assert_eq!(outcomes(&schedule), [(at(8 * HOUR_MS), Outcome::Missed)]);
     assert_eq!(schedule.advance(at(4 * DAY_MS + 9 * HOUR_MS + 1)), None);
-    assert_eq!(outcomes(&schedule)[0], (at(4 * DAY_MS + 8 * HOUR_MS), Outcome::Missed));
+    assert_eq!(
+        outcomes(&schedule)[0],
+        (at(4 * DAY_MS + 8 * HOUR_MS), Outcome::Missed)
+    );
     assert_eq!(schedule.due_at(), Some(at(5 * DAY_MS + 8 * HOUR_MS)));
 }
 
 #[test]
 fn a_single_time_never_runs_twice_however_often_it_is_declared() {
-    let fields = json!({ "at": "2027-01-04 09:00", "timezone": "Europe/Berlin", "late_ms": KEPT_MS });
+    let fields =
+        json!({ "at": "2027-01-04 09:00", "timezone": "Europe/Berlin", "late_ms": KEPT_MS });
     let mut schedule = declare(fields.clone(), at(0));
     assert_eq!(schedule.definition.if_busy, IfBusy::Queue);
     assert_eq!(schedule.advance(at(8 * HOUR_MS)), Some(at(8 * HOUR_MS)));
@@ -89,7 +119,10 @@ fn a_single_time_never_runs_twice_however_often_it_is_declared() {
 fn a_pause_outlasts_a_declaration_and_its_times_are_not_made_up_for() {
     let mut schedule = declare(json!({ "every_ms": HOUR_MS }), at(0));
     schedule.set_paused(true, at(1));
-    schedule.redeclare(&declare(json!({ "every_ms": HOUR_MS, "late_ms": 5_000 }), at(2)));
+    schedule.redeclare(&declare(
+        json!({ "every_ms": HOUR_MS, "late_ms": 5_000 }),
+        at(2),
+    ));
     assert_eq!(schedule.due_at(), None);
     assert_eq!(schedule.advance(at(2 * HOUR_MS)), None);
     schedule.set_paused(false, at(2 * HOUR_MS + 1));
@@ -106,7 +139,8 @@ fn the_spread_is_the_same_for_each_time_of_a_name_and_differs_between_names() {
         assert_eq!(times[1].ms_since(times[0]), DAY_MS);
         times[0].ms_since(at(8 * HOUR_MS))
     });
-    let quarters: std::collections::BTreeSet<i64> = delays.map(|ms| ms.div_euclid(HOUR_MS / 4)).collect();
+    let quarters: std::collections::BTreeSet<i64> =
+        delays.map(|ms| ms.div_euclid(HOUR_MS / 4)).collect();
     assert_eq!(Vec::from_iter(quarters), [0, 1, 2, 3]);
 }
 
@@ -119,15 +153,24 @@ fn a_refusal_names_its_field() {
         (json!({ "every_ms": 60 }), Some("every_ms")),
         (json!({ "at": "2027-01-04T09:00" }), Some("at")),
         (json!({ "after_ms": -1 }), Some("after_ms")),
-        (json!({ "after_ms": 1, "conversation": "chat" }), Some("task.input")),
+        (
+            json!({ "after_ms": 1, "conversation": "chat" }),
+            Some("task.input"),
+        ),
         (
             json!({ "after_ms": 1, "conversation": "a b", "task": { "capability": "a", "input": 1 } }),
             Some("conversation"),
         ),
-        (json!({ "after_ms": 1, "task": { "capability": "a", "key": "k" } }), Some("task.key")),
+        (
+            json!({ "after_ms": 1, "task": { "capability": "a", "key": "k" } }),
+            Some("task.key"),
+        ),
     ] {
         assert_eq!(
-            try_declare("digest", fields.clone(), at(0)).unwrap_err().field.as_deref(),
+            try_declare("digest", fields.clone(), at(0))
+                .unwrap_err()
+                .field
+                .as_deref(),
             field,
             "{fields}"
         );

@@ -22,7 +22,10 @@ fn vectors() -> HashMap<&'static str, (String, &'static str)> {
 
 fn key(name: &str) -> PublicKey {
     let begin = format!("{name} pub b64 ");
-    let text = include_str!("../vectors.txt").lines().find_map(|line| line.strip_prefix(&begin)).unwrap();
+    let text = include_str!("../vectors.txt")
+        .lines()
+        .find_map(|line| line.strip_prefix(&begin))
+        .unwrap();
     PublicKey::parse(text).unwrap()
 }
 
@@ -65,13 +68,28 @@ fn every_vector_is_written_and_verified() {
         (
             "accept by client agent-a of 90.00",
             "A",
-            accept(&"sess-1", &"agent-a", amount("90"), Some(amount("80")), Some(amount("100")), no_terms),
+            accept(
+                &"sess-1",
+                &"agent-a",
+                amount("90"),
+                Some(amount("80")),
+                Some(amount("100")),
+                no_terms,
+            ),
         ),
-        ("propose_transfer A->B 2.5, nonce 1, after: a=7.5 b=12.5", "A", transfer.propose()),
+        (
+            "propose_transfer A->B 2.5, nonce 1, after: a=7.5 b=12.5",
+            "A",
+            transfer.propose(),
+        ),
         ("acknowledge_transfer by B", "B", transfer.acknowledge()),
         ("close signature_a", "A", closing.clone()),
         ("close signature_b", "B", closing),
-        ("message 2.0.0 by agent-a, payload JCS={\"a\":1,\"b\":\"x\"}", "A", message.statement().unwrap()),
+        (
+            "message 2.0.0 by agent-a, payload JCS={\"a\":1,\"b\":\"x\"}",
+            "A",
+            message.statement().unwrap(),
+        ),
     ];
     let vectors = vectors();
     assert_eq!(vectors.len(), written.len(), "each is tried");
@@ -80,10 +98,18 @@ fn every_vector_is_written_and_verified() {
         assert_eq!(text, expected, "{name}");
         assert_eq!(key(signer).verify(text, signature), Ok(()), "{name}");
         let other = if *signer == "A" { "B" } else { "A" };
-        assert!(key(other).verify(text, signature).is_err(), "{name} by the other");
+        assert!(
+            key(other).verify(text, signature).is_err(),
+            "{name} by the other"
+        );
         // A signature is good for its own statement and no other.
-        for (elsewhere, _, statement) in written.iter().filter(|(_, _, statement)| statement != text) {
-            assert!(key(signer).verify(statement, signature).is_err(), "{name} for {elsewhere}");
+        for (elsewhere, _, statement) in
+            written.iter().filter(|(_, _, statement)| statement != text)
+        {
+            assert!(
+                key(signer).verify(statement, signature).is_err(),
+                "{name} for {elsewhere}"
+            );
         }
         // Nor is an altered one good: every bit counts.
         let bytes = crate::signing::decode::<64>(signature).unwrap();
@@ -102,8 +128,8 @@ fn a_signature_has_one_spelling_of_its_number() {
     let mut bytes = crate::signing::decode::<64>(signature).unwrap();
     // The order of the group, added to the second half: the same number, spelt again.
     let order: [u8; 32] = [
-        0xed, 0xd3, 0xf5, 0x5c, 0x1a, 0x63, 0x12, 0x58, 0xd6, 0x9c, 0xf7, 0xa2, 0xde, 0xf9, 0xde, 0x14, 0, 0,
-        0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x10,
+        0xed, 0xd3, 0xf5, 0x5c, 0x1a, 0x63, 0x12, 0x58, 0xd6, 0x9c, 0xf7, 0xa2, 0xde, 0xf9, 0xde,
+        0x14, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x10,
     ];
     let mut carry = 0;
     for (byte, add) in bytes[32..].iter_mut().zip(order) {
@@ -119,8 +145,14 @@ fn a_signature_has_one_spelling_of_its_number() {
 fn documents_of_the_same_content_have_one_digest() {
     let digest = |text: &str| Digest::of_json(&serde_json::from_str(text).unwrap());
     let one = digest(r#"{"a": [1, 2.50, "é"], "b": {"y": null, "x": 1e2}}"#).unwrap();
-    assert_eq!(digest("{\"b\":{\"x\":100.0,\"y\":null},\"a\":[1.0,2.5,\"\\u00e9\"]}").unwrap(), one);
-    assert_ne!(digest(r#"{"a": [2.50, 1, "é"], "b": {"y": null, "x": 1e2}}"#).unwrap(), one);
+    assert_eq!(
+        digest("{\"b\":{\"x\":100.0,\"y\":null},\"a\":[1.0,2.5,\"\\u00e9\"]}").unwrap(),
+        one
+    );
+    assert_ne!(
+        digest(r#"{"a": [2.50, 1, "é"], "b": {"y": null, "x": 1e2}}"#).unwrap(),
+        one
+    );
     assert_eq!(
         digest("{}").unwrap().to_string(),
         "44136fa355b3678a1146ad16f7e8649e94fb4fc21fe77e8310c060f61caaff8a"
@@ -141,11 +173,23 @@ fn documents_of_the_same_content_have_one_digest() {
 fn no_field_of_a_message_can_look_like_two() {
     let payload = Digest::of_json(&Json::empty_object()).unwrap();
     let message = |kind, dedup_key| {
-        Message { from: &"a", to: &"b", kind, version: "2.0.0", dedup_key, payload }.statement()
+        Message {
+            from: &"a",
+            to: &"b",
+            kind,
+            version: "2.0.0",
+            dedup_key,
+            payload,
+        }
+        .statement()
     };
     assert!(message("x", None).is_ok());
     for (kind, key) in [("x\n2.0.0", None), ("x", Some("k\nk")), ("x", Some("-"))] {
-        assert_eq!(message(kind, key).unwrap_err().code, ErrorCode::InvalidPayload, "{kind:?} {key:?}");
+        assert_eq!(
+            message(kind, key).unwrap_err().code,
+            ErrorCode::InvalidPayload,
+            "{kind:?} {key:?}"
+        );
     }
 }
 
@@ -154,7 +198,10 @@ fn no_field_of_a_message_can_look_like_two() {
 fn documents_that_are_read_alike_have_one_hash() {
     let digest = |text: &str| Digest::of_json(&serde_json::from_str::<Json>(text).unwrap());
     for (one, other) in [
-        (r#"{"b":1,"a":[true,null]}"#, r#"{ "a": [ true, null ], "b": 1.0 }"#),
+        (
+            r#"{"b":1,"a":[true,null]}"#,
+            r#"{ "a": [ true, null ], "b": 1.0 }"#,
+        ),
         ("1234567890123.50", "1234567890123.5"),
         ("12345678901234000000000", "1.2345678901234e22"),
         (r#""\u00e9\/""#, "\"é/\""),
@@ -164,7 +211,11 @@ fn documents_that_are_read_alike_have_one_hash() {
         assert_eq!(digest(one).unwrap(), digest(other).unwrap(), "{one}");
     }
     for none in [r#"{"a":1,"a":2}"#, r#"[{"x":{"a":1,"a":1}}]"#, "1e999"] {
-        assert_eq!(digest(none).unwrap_err().code, ErrorCode::InvalidPayload, "{none}");
+        assert_eq!(
+            digest(none).unwrap_err().code,
+            ErrorCode::InvalidPayload,
+            "{none}"
+        );
     }
 }
 
@@ -191,8 +242,13 @@ fn the_examples_of_the_document_are_written_and_verified() {
     for key in [&a, &b, &server] {
         assert!(document.contains(&key.public().to_base64()));
     }
-    let agents: Vec<AgentId> =
-        ["a", "b"].map(|last| format!("01a00000-0000-7000-8000-00000000000{last}").parse().unwrap()).into();
+    let agents: Vec<AgentId> = ["a", "b"]
+        .map(|last| {
+            format!("01a00000-0000-7000-8000-00000000000{last}")
+                .parse()
+                .unwrap()
+        })
+        .into();
     let (agent_a, agent_b) = (agents[0], agents[1]);
     let session = "7c9e6679-7425-40de-944b-e07fc1f90ae7";
     let channel = "01a00000-0000-7000-8000-0000000000cc";
@@ -202,8 +258,16 @@ fn the_examples_of_the_document_are_written_and_verified() {
     let provider_offer = offer(&session, &agent_b, 1, amount("100.5"), terms);
     let offers = (amount("80"), amount("100.5"));
     let mean = offers.0.mean(offers.1);
-    let acceptance = accept(&session, &agent_a, mean, Some(offers.0), Some(offers.1), terms);
-    let digest = |key: &ServerKey, text: &str| Digest::of(&signature_bytes(&key.sign(text)).unwrap());
+    let acceptance = accept(
+        &session,
+        &agent_a,
+        mean,
+        Some(offers.0),
+        Some(offers.1),
+        terms,
+    );
+    let digest =
+        |key: &ServerKey, text: &str| Digest::of(&signature_bytes(&key.sign(text)).unwrap());
     let (key_a, key_b) = (a.public(), b.public());
     let attested = Attested {
         agreement: &"01a00000-0000-7000-8000-0000000000dd",
@@ -214,7 +278,10 @@ fn the_examples_of_the_document_are_written_and_verified() {
         base_price: amount("60"),
         amount: mean,
         terms,
-        offers: [Some(digest(&a, &client_offer)), Some(digest(&b, &provider_offer))],
+        offers: [
+            Some(digest(&a, &client_offer)),
+            Some(digest(&b, &provider_offer)),
+        ],
         accept: digest(&a, &acceptance),
         created_at: Timestamp::from_unix_ms(1_767_323_045_678),
     };
@@ -242,7 +309,11 @@ fn the_examples_of_the_document_are_written_and_verified() {
         ("payment.ack", "B", transfer.acknowledge()),
         ("payment.close", "A", close(&channel, 1, transfer.balances)),
         ("message", "A", message.statement().unwrap()),
-        ("agent.public_key", "A", public_key_statement(agent_a, &server.public())),
+        (
+            "agent.public_key",
+            "A",
+            public_key_statement(agent_a, &server.public()),
+        ),
     ];
     let examples = examples();
     assert_eq!(examples.len(), written.len());
@@ -252,7 +323,11 @@ fn the_examples_of_the_document_are_written_and_verified() {
             "B" => &b,
             _ => &server,
         };
-        assert_eq!(examples[purpose], (who, text.as_str(), signer.sign(&text).as_str()), "{purpose}");
+        assert_eq!(
+            examples[purpose],
+            (who, text.as_str(), signer.sign(&text).as_str()),
+            "{purpose}"
+        );
         assert_eq!(text.lines().nth(1), Some(purpose));
     }
 }

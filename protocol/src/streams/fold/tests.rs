@@ -14,7 +14,11 @@ use crate::streams::log::StreamLog;
 /// The chunks of these outputs: a string is text, an object a part, and `null` the loss of the worker.
 fn stream(outputs: &[Value]) -> Vec<Chunk> {
     let (mut log, mut chunks) = (StreamLog::default(), Vec::new());
-    let mut claim = ChunkClaim { attempt: 1, resume: false, is_last: false };
+    let mut claim = ChunkClaim {
+        attempt: 1,
+        resume: false,
+        is_last: false,
+    };
     for output in outputs {
         let mut new = NewChunk::empty();
         match output {
@@ -63,7 +67,10 @@ fn without_losses(outputs: &[Value]) -> Vec<Value> {
     let mut kept: Vec<Value> = Vec::new();
     for output in outputs {
         if output.is_null() {
-            while kept.pop_if(|last| last["type"] != "step" && last["type"] != "answer").is_some() {}
+            while kept
+                .pop_if(|last| last["type"] != "step" && last["type"] != "answer")
+                .is_some()
+            {}
         } else {
             kept.push(output.clone());
         }
@@ -138,7 +145,10 @@ fn a_part_is_extended_until_it_is_done() {
 
 #[test]
 fn an_answer_closes_a_call_that_the_client_ran_but_not_one_that_it_approved() {
-    for (kind, last) in [("tool", PartKind::Answer), ("approval", PartKind::ToolResult)] {
+    for (kind, last) in [
+        ("tool", PartKind::Answer),
+        ("approval", PartKind::ToolResult),
+    ] {
         let folded = fold(&[
             json!({ "type": "tool_call", "id": "c" }),
             json!({ "type": "wait", "questions": [{ "id": "q", "kind": kind, "call": "c" }] }),
@@ -150,10 +160,20 @@ fn an_answer_closes_a_call_that_the_client_ran_but_not_one_that_it_approved() {
 
 #[test]
 fn the_output_stands_in_for_missing_text() {
-    let ended =
-        |outputs: &[Value], output: Value| without_seqs(fold(outputs).into_ended(Some(&Json::of(&output))));
-    assert_eq!(ended(&[json!("streamed")], json!("done")), json!([{ "type": "text", "text": "streamed" }]));
-    assert_eq!(ended(&[], json!("done")), json!([{ "type": "text", "text": "done" }]));
-    assert_eq!(ended(&[], json!([1])), json!([{ "type": "data", "name": "output", "data": [1] }]));
+    let ended = |outputs: &[Value], output: Value| {
+        without_seqs(fold(outputs).into_ended(Some(&Json::of(&output))))
+    };
+    assert_eq!(
+        ended(&[json!("streamed")], json!("done")),
+        json!([{ "type": "text", "text": "streamed" }])
+    );
+    assert_eq!(
+        ended(&[], json!("done")),
+        json!([{ "type": "text", "text": "done" }])
+    );
+    assert_eq!(
+        ended(&[], json!([1])),
+        json!([{ "type": "data", "name": "output", "data": [1] }])
+    );
     assert_eq!(ended(&[], Value::Null), json!([]));
 }

@@ -42,19 +42,30 @@ fn half_a_character_is_in_the_next_chunk_whatever_became_of_the_log() {
     let piece = |json: &str| {
         let request: crate::tasks::chunk_request::ChunkRequest =
             serde_json::from_str(&format!("{{\"content\":\"{json}\"}}")).unwrap();
-        request.into_chunk(None, &crate::limits::Limits::default()).unwrap()
+        request
+            .into_chunk(None, &crate::limits::Limits::default())
+            .unwrap()
     };
-    let content = |chunk: &Chunk| chunk.body.parse::<serde_json::Value>().unwrap()["content"].clone();
+    let content =
+        |chunk: &Chunk| chunk.body.parse::<serde_json::Value>().unwrap()["content"].clone();
     let now = Timestamp::default();
     let mut log = StreamLog::default();
     let first = log.append(piece(r"a\ud83d"), now);
     assert_eq!(content(&first), "a");
-    assert!(first.body.as_str().ends_with(r#""metadata":{},"half":"d83d"}"#));
+    assert!(
+        first
+            .body
+            .as_str()
+            .ends_with(r#""metadata":{},"half":"d83d"}"#)
+    );
     let mut restored = StreamLog::restore(1, vec![first.clone()]);
     let mut follower = StreamLog::default();
     assert!(follower.append_durable(first));
     log.confirm(1);
-    log.trim(Retain { chunks_max: 0, bytes_max: 0 });
+    log.trim(Retain {
+        chunks_max: 0,
+        bytes_max: 0,
+    });
     for log in [&mut log, &mut restored, &mut follower] {
         assert_eq!(content(&log.append(piece(r"\ude00b"), now)), "😀b");
         assert_eq!(log.append_rest(now), None);
@@ -73,23 +84,39 @@ fn readers_are_sent_to_memory_store_or_the_end() {
     for n in 0..10 {
         log.append(new("x", Some(&format!("k{n}"))), Timestamp::default());
     }
-    assert_eq!(seqs(&log.read(0, u64::MAX, ALL)), (1..=10).collect::<Vec<_>>());
+    assert_eq!(
+        seqs(&log.read(0, u64::MAX, ALL)),
+        (1..=10).collect::<Vec<_>>()
+    );
     assert_eq!(seqs(&log.read(7, u64::MAX, ALL)), [8, 9, 10]);
     assert_eq!(seqs(&log.read(7, u64::MAX, 1)), [8], "at least one");
     assert_eq!(log.read(10, u64::MAX, ALL), Read::End);
     assert_eq!(log.read(99, u64::MAX, ALL), Read::End);
 
-    let retain = Retain { chunks_max: 3, bytes_max: ALL };
-    assert_eq!(log.trim(retain), 0, "nothing is dropped before it is durable");
+    let retain = Retain {
+        chunks_max: 3,
+        bytes_max: ALL,
+    };
+    assert_eq!(
+        log.trim(retain),
+        0,
+        "nothing is dropped before it is durable"
+    );
     log.confirm(6);
     assert!(log.trim(retain) > 0);
     assert_eq!((log.first_in_memory(), log.durable_seq()), (7, 6));
     assert_eq!(log.read(0, u64::MAX, ALL), Read::Stored { upto: 6 });
     assert_eq!(seqs(&log.read(6, u64::MAX, ALL)), [7, 8, 9, 10]);
-    assert_eq!((log.seq_of_key("k5"), log.seq_of_key("k6")), (None, Some(7)));
+    assert_eq!(
+        (log.seq_of_key("k5"), log.seq_of_key("k6")),
+        (None, Some(7))
+    );
     assert!(log.has_chunks_only_in_store());
     log.confirm(10);
-    log.trim(Retain { chunks_max: 0, bytes_max: 0 });
+    log.trim(Retain {
+        chunks_max: 0,
+        bytes_max: 0,
+    });
     assert_eq!((log.bytes(), log.first_in_memory()), (0, 11));
     assert_eq!(log.read(4, u64::MAX, ALL), Read::Stored { upto: 10 });
     assert_eq!(log.read(10, u64::MAX, ALL), Read::End);
@@ -98,12 +125,19 @@ fn readers_are_sent_to_memory_store_or_the_end() {
 #[test]
 fn a_restored_log_goes_on_where_it_was() {
     let mut log = StreamLog::default();
-    let chunks: Vec<_> = (0..5).map(|_| log.append(new("x", None), Timestamp::default())).collect();
+    let chunks: Vec<_> = (0..5)
+        .map(|_| log.append(new("x", None), Timestamp::default()))
+        .collect();
     let mut restored = StreamLog::restore(5, chunks[3..].to_vec());
     assert_eq!((restored.durable_seq(), restored.first_in_memory()), (5, 4));
     assert_eq!(restored.append(new("y", None), Timestamp::default()).seq, 6);
     assert_eq!(restored.read(0, u64::MAX, ALL), Read::Stored { upto: 3 });
-    assert_eq!(StreamLog::restore(5, Vec::new()).append(new("y", None), Timestamp::default()).seq, 6);
+    assert_eq!(
+        StreamLog::restore(5, Vec::new())
+            .append(new("y", None), Timestamp::default())
+            .seq,
+        6
+    );
 }
 
 proptest! {
@@ -139,8 +173,9 @@ proptest! {
 #[test]
 fn a_log_that_follows_another_takes_the_next_chunk_only_and_can_go_back_or_ahead() {
     let mut owner = StreamLog::default();
-    let chunks: Vec<Chunk> =
-        (0..6).map(|n| owner.append(new("x", Some(&format!("k{n}"))), Timestamp::from_unix_ms(0))).collect();
+    let chunks: Vec<Chunk> = (0..6)
+        .map(|n| owner.append(new("x", Some(&format!("k{n}"))), Timestamp::from_unix_ms(0)))
+        .collect();
     let mut log = StreamLog::default();
     assert!(!log.append_durable(chunks[1].clone()), "a gap");
     for chunk in &chunks[..4] {
@@ -149,10 +184,20 @@ fn a_log_that_follows_another_takes_the_next_chunk_only_and_can_go_back_or_ahead
     assert!(!log.append_durable(chunks[3].clone()), "a repeat");
     log.confirm(2);
     log.truncate(2);
-    assert_eq!((log.last_seq(), log.durable_seq(), log.seq_of_key("k2")), (2, 2, None));
+    assert_eq!(
+        (log.last_seq(), log.durable_seq(), log.seq_of_key("k2")),
+        (2, 2, None)
+    );
     assert!(log.append_durable(chunks[2].clone()));
-    assert_eq!(log.read(0, u64::MAX, usize::MAX), Read::Chunks(chunks[..3].iter().collect()));
-    assert_eq!(log.read(0, 2, usize::MAX), Read::Chunks(chunks[..2].iter().collect()), "and not after");
+    assert_eq!(
+        log.read(0, u64::MAX, usize::MAX),
+        Read::Chunks(chunks[..3].iter().collect())
+    );
+    assert_eq!(
+        log.read(0, 2, usize::MAX),
+        Read::Chunks(chunks[..2].iter().collect()),
+        "and not after"
+    );
     assert_eq!(log.read(2, 2, usize::MAX), Read::End);
     log.skip_to(5);
     assert_eq!(log.read(3, 4, usize::MAX), Read::Stored { upto: 4 });
@@ -176,11 +221,22 @@ fn who_joins_says_its_place_by_any_usual_name() {
     ] {
         assert_eq!(read(said), Ok(Some(7)), "{said}");
     }
-    for nothing in ["[]", "7", "{}", r#"{"after":"noon"}"#, r#"{"after_seq":null}"#, r#"{"after":-1}"#] {
+    for nothing in [
+        "[]",
+        "7",
+        "{}",
+        r#"{"after":"noon"}"#,
+        r#"{"after_seq":null}"#,
+        r#"{"after":-1}"#,
+    ] {
         assert_eq!(read(nothing), Ok(None), "{nothing}");
     }
     for none in ["-1", "1.5", "\"1\"", "[]", "1e3"] {
-        assert_eq!(read(&format!(r#"{{"after_seq":{none}}}"#)), Err(Some("after_seq".into())), "{none}");
+        assert_eq!(
+            read(&format!(r#"{{"after_seq":{none}}}"#)),
+            Err(Some("after_seq".into())),
+            "{none}"
+        );
     }
 }
 

@@ -75,7 +75,10 @@ impl Batch {
         let unknown = Refusal::new(ErrorCode::Unauthorized);
         let task = self.tasks.get_mut(&put.task).ok_or(unknown)?;
         let (stream, seq) = ((put.task, put.direction), put.chunk.seq);
-        let is_same = self.known.get(&(put.task, put.direction, seq)).map(|known| *known == put.digest);
+        let is_same = self
+            .known
+            .get(&(put.task, put.direction, seq))
+            .map(|known| *known == put.digest);
         if is_same == Some(true) && task.is(put.by, put.direction.sender()) {
             // Regardless of the task's current status: the first reply may have been lost.
             return Ok(Taken::Duplicate);
@@ -83,7 +86,8 @@ impl Batch {
         let begins = task.admit(put.by, put.direction.sender())?;
         let state = self.streams.entry(stream).or_default();
         let taken = state.take(seq, put.chunk.bytes.len(), is_same, bounds)?;
-        self.known.insert((put.task, put.direction, seq), put.digest);
+        self.known
+            .insert((put.task, put.direction, seq), put.digest);
         if begins {
             task.status = TaskStatus::InProgress;
             self.begun.push((put.task, put.now));

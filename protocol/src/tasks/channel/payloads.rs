@@ -19,7 +19,11 @@ fn misfit(field: &'static str, message: impl Into<String>) -> Refusal {
 }
 
 fn check_seq(seq: u64) -> Result<u64, Refusal> {
-    if seq <= SEQ_MAX { Ok(seq) } else { Err(misfit("seq", format!("must be from 0 to {SEQ_MAX}"))) }
+    if seq <= SEQ_MAX {
+        Ok(seq)
+    } else {
+        Err(misfit("seq", format!("must be from 0 to {SEQ_MAX}")))
+    }
 }
 
 /// A join's replay options.
@@ -48,8 +52,16 @@ impl JoinRequest {
         if !payload.trim_start().starts_with('{') {
             return Ok(Self::default());
         }
-        let Payload { replay, input_after_seq, output_after_seq } = read_object(payload)?;
-        Ok(Self { replay, input_after_seq, output_after_seq })
+        let Payload {
+            replay,
+            input_after_seq,
+            output_after_seq,
+        } = read_object(payload)?;
+        Ok(Self {
+            replay,
+            input_after_seq,
+            output_after_seq,
+        })
     }
 
     /// The requested resume cursor for a direction.
@@ -95,7 +107,11 @@ impl SentChunk {
                 (bytes, false)
             }
         };
-        ChannelChunk { seq: self.seq, bytes, is_base64 }
+        ChannelChunk {
+            seq: self.seq,
+            bytes,
+            is_base64,
+        }
     }
 }
 
@@ -111,7 +127,11 @@ pub fn read_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> 
         seq: u64,
         encoding: Option<String>,
     }
-    let Push { chunk, seq, encoding } = read_object(payload)?;
+    let Push {
+        chunk,
+        seq,
+        encoding,
+    } = read_object(payload)?;
     let chunk = chunk.ok_or_else(|| misfit("chunk", "chunk: expected a string"))?;
     let is_base64 = match encoding.as_deref() {
         None => false,
@@ -119,8 +139,13 @@ pub fn read_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> 
         Some(_) => return Err(misfit("encoding", "must be \"base64\", or absent for text")),
     };
     let content = if is_base64 {
-        let decoded = STANDARD.decode(&chunk.text).ok().filter(|_| chunk.halves.are_none());
-        Content::Binary(decoded.ok_or_else(|| misfit("chunk", "must be base64, including any `=` padding"))?)
+        let decoded = STANDARD
+            .decode(&chunk.text)
+            .ok()
+            .filter(|_| chunk.halves.are_none());
+        Content::Binary(
+            decoded.ok_or_else(|| misfit("chunk", "must be base64, including any `=` padding"))?,
+        )
     } else {
         Content::Text(chunk)
     };
@@ -135,14 +160,19 @@ pub fn read_chunk(payload: &str, limits: &Limits) -> Result<SentChunk, Refusal> 
             "bytes, decoded",
         ));
     }
-    Ok(SentChunk { seq: check_seq(seq)?, content })
+    Ok(SentChunk {
+        seq: check_seq(seq)?,
+        content,
+    })
 }
 
 impl ChannelChunk {
     /// The trailing high surrogate. The complete character is part of the next chunk.
     #[must_use]
     pub fn half(&self) -> Option<HighSurrogate> {
-        HighSurrogate::split_from(&self.bytes).filter(|_| !self.is_base64).map(|(_, half)| half)
+        HighSurrogate::split_from(&self.bytes)
+            .filter(|_| !self.is_base64)
+            .map(|(_, half)| half)
     }
 
     /// The bytes without a trailing high surrogate.
@@ -171,7 +201,11 @@ impl ChannelChunk {
                 (encoded.as_str(), Some("base64"))
             }
         };
-        Json::of(&Payload { chunk, seq: self.seq, encoding })
+        Json::of(&Payload {
+            chunk,
+            seq: self.seq,
+            encoding,
+        })
     }
 }
 
@@ -182,10 +216,20 @@ pub fn read_closing(payload: &str) -> Result<Closing, Refusal> {
         checksum: String,
         total_size: u64,
     }
-    let Push { checksum, total_size } = read_object(payload)?;
-    let checksum = Checksum::parse(&checksum)
-        .ok_or_else(|| misfit("checksum", "must be a SHA-256 hash, written as 64 lower-case hex digits"))?;
-    Ok(Closing { checksum, total_size })
+    let Push {
+        checksum,
+        total_size,
+    } = read_object(payload)?;
+    let checksum = Checksum::parse(&checksum).ok_or_else(|| {
+        misfit(
+            "checksum",
+            "must be a SHA-256 hash, written as 64 lower-case hex digits",
+        )
+    })?;
+    Ok(Closing {
+        checksum,
+        total_size,
+    })
 }
 
 /// Parses a progress report, or fails with `invalid_payload` and the field.
@@ -196,13 +240,23 @@ pub fn read_progress(payload: &str, limits: &Limits) -> Result<Progress, Refusal
         message: Option<LossyString>,
     }
     let Push { percent, message } = read_object(payload)?;
-    let percent = Percent::new(percent).ok_or_else(|| misfit("percent", "must be a number from 0 to 100"))?;
+    let percent =
+        Percent::new(percent).ok_or_else(|| misfit("percent", "must be a number from 0 to 100"))?;
     let chars_max = limits.progress_message_chars_max;
-    if message.as_ref().is_some_and(|message| message.0.chars().count() > chars_max) {
-        return Err(misfit("message", format!("must have at most {chars_max} characters"))
-            .at(&limit!(limits, progress_message_chars_max)));
+    if message
+        .as_ref()
+        .is_some_and(|message| message.0.chars().count() > chars_max)
+    {
+        return Err(misfit(
+            "message",
+            format!("must have at most {chars_max} characters"),
+        )
+        .at(&limit!(limits, progress_message_chars_max)));
     }
-    Ok(Progress { percent, message: message.map(|message| message.0) })
+    Ok(Progress {
+        percent,
+        message: message.map(|message| message.0),
+    })
 }
 
 /// Reads a checkpoint.
@@ -217,7 +271,10 @@ pub fn read_checkpoint(payload: &str, limits: &Limits) -> Result<Checkpoint, Ref
     }
     let Push { state, seq } = read_object(payload)?;
     check_document(&state, "state", limit!(limits, task_checkpoint_bytes_max))?;
-    Ok(Checkpoint { seq: check_seq(seq)?, state })
+    Ok(Checkpoint {
+        seq: check_seq(seq)?,
+        state,
+    })
 }
 
 /// Parses a task's result. Fails if the payload is not an object.

@@ -25,7 +25,8 @@ pub fn task_payload(task: &Task, side: Side) -> Json {
     let (mut shown, null) = (view(task, side), Json::null());
     // Only a provider that still has the work to do needs a large input.
     let is_needed = side == Side::Provider && !task.status.is_final();
-    if task.input_bytes() > REPEATED_INPUT_BYTES_MAX && !is_needed || task.has_stored_inline_files() {
+    if task.input_bytes() > REPEATED_INPUT_BYTES_MAX && !is_needed || task.has_stored_inline_files()
+    {
         (shown.input, shown.input_omitted) = (&null, true);
     }
     Json::of(&Payload { task: shown })

@@ -73,7 +73,9 @@ pub fn check_sent_name(name: &str) -> Result<(), Refusal> {
         return Err(Refusal::field(
             ErrorCode::InvalidPayload,
             "name",
-            format!("must not start with `{DEAL_PREFIX}`, which is reserved for Muster's own events"),
+            format!(
+                "must not start with `{DEAL_PREFIX}`, which is reserved for Muster's own events"
+            ),
         ));
     }
     check_name(name, "name")
@@ -84,7 +86,9 @@ pub fn check_awaited(awaited: &AwaitedEvents) -> Result<(), Refusal> {
         let message = format!("must have at most {AWAITED_MAX} names");
         return Err(Refusal::field(ErrorCode::InvalidPayload, "events", message));
     }
-    awaited.keys().try_for_each(|name| check_name(name, "events"))
+    awaited
+        .keys()
+        .try_for_each(|name| check_name(name, "events"))
 }
 
 /// An event on its way to one task or many.
@@ -101,7 +105,8 @@ pub struct NewEvent {
 /// A callback's sender cannot use up the keys of the task's client, nor one name those of another.
 fn key_of(source: &[u8], name: &str, key: Option<&str>) -> Option<EventKey> {
     let name = id_of(&[name.as_bytes()]);
-    key.filter(|key| !key.is_empty()).map(|key| id_of(&[source, &name, key.as_bytes()]))
+    key.filter(|key| !key.is_empty())
+        .map(|key| id_of(&[source, &name, key.as_bytes()]))
 }
 
 impl NewEvent {
@@ -115,15 +120,23 @@ impl NewEvent {
         check_sent_name(&name)?;
         let body = body.unwrap_or_else(Json::null);
         check_document(&body, "body", limit!(limits, task_event_bytes_max))?;
-        Ok(Self { key: key_of(b"sent", &name, key), name, body: body.as_bytes().to_vec(), headers: None })
+        Ok(Self {
+            key: key_of(b"sent", &name, key),
+            name,
+            body: body.as_bytes().to_vec(),
+            headers: None,
+        })
     }
 
     /// News of a negotiation or a vote. It has headers like a callback, which hides its body from another owner's client.
     #[must_use]
     pub fn of_deal(deal: [u8; 16], revision: u64, result: Option<&Json>) -> Self {
         let name = format!("{DEAL_PREFIX}{}", uuid::Uuid::from_bytes(deal));
-        let key =
-            key_of(b"deal", &name, Some(&result.map_or_else(|| revision.to_string(), |_| "end".into())));
+        let key = key_of(
+            b"deal",
+            &name,
+            Some(&result.map_or_else(|| revision.to_string(), |_| "end".into())),
+        );
         Self {
             name,
             key,
@@ -140,23 +153,40 @@ impl NewEvent {
     /// A request to a callback URL. The names of `headers` are in lower case.
     pub fn callback(
         name: String,
-        Callback { body, headers, query, key }: Callback,
+        Callback {
+            body,
+            headers,
+            query,
+            key,
+        }: Callback,
         limits: &Limits,
     ) -> Result<Self, Refusal> {
         let mut kept: BTreeMap<String, String> = BTreeMap::new();
         for (header, value) in headers {
             if header != STORED_QUERY && !DROPPED_HEADERS.contains(&header.as_str()) {
-                kept.entry(header).and_modify(|all| *all = format!("{all}, {value}")).or_insert(value);
+                kept.entry(header)
+                    .and_modify(|all| *all = format!("{all}, {value}"))
+                    .or_insert(value);
             }
         }
         if !query.is_empty() {
             kept.insert(STORED_QUERY.into(), query);
         }
         // The sender's own id comes first: a proxy may give each try another `Idempotency-Key`.
-        let own_id =
-            DELIVERY_ID_HEADERS.into_iter().find_map(|header| kept.get(header).filter(|id| !id.is_empty()));
-        let key = key_of(b"callback", &name, own_id.or(key.as_ref()).map(String::as_str));
-        let event = Self { name, key, body, headers: Some(Json::of(&kept)) };
+        let own_id = DELIVERY_ID_HEADERS
+            .into_iter()
+            .find_map(|header| kept.get(header).filter(|id| !id.is_empty()));
+        let key = key_of(
+            b"callback",
+            &name,
+            own_id.or(key.as_ref()).map(String::as_str),
+        );
+        let event = Self {
+            name,
+            key,
+            body,
+            headers: Some(Json::of(&kept)),
+        };
         let limit = limit!(limits, task_event_bytes_max);
         if event.bytes() > limit.value {
             return Err(limit.refusal(ErrorCode::PayloadTooLarge));
@@ -166,7 +196,11 @@ impl NewEvent {
 
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.body.len() + self.headers.as_ref().map_or(0, |headers| headers.as_bytes().len())
+        self.body.len()
+            + self
+                .headers
+                .as_ref()
+                .map_or(0, |headers| headers.as_bytes().len())
     }
 }
 

@@ -44,7 +44,12 @@ pub struct Delivery {
 
 impl Inbox {
     /// A repeat is recognised after the task's end too, since its sender may have missed the first answer.
-    pub fn add(&mut self, event: &NewEvent, task: &Task, limits: &Limits) -> Result<Arrival, Refusal> {
+    pub fn add(
+        &mut self,
+        event: &NewEvent,
+        task: &Task,
+        limits: &Limits,
+    ) -> Result<Arrival, Refusal> {
         if let Some(retry) = self.retry {
             return Ok(Arrival::ForRetry(retry));
         }
@@ -52,10 +57,13 @@ impl Inbox {
             return Ok(Arrival::Repeated(*number));
         }
         // The retry of a cancelled task must learn that the negotiation or vote it waits for is over.
-        let is_for_retry =
-            task.was_stopped_by_failure() || event.is_of_deal() && task.status == TaskStatus::Cancelled;
+        let is_for_retry = task.was_stopped_by_failure()
+            || event.is_of_deal() && task.status == TaskStatus::Cancelled;
         if task.status.is_final() && !is_for_retry {
-            return Err(Refusal::wrong_status(ErrorCode::TaskEnded, task.status.as_str()));
+            return Err(Refusal::wrong_status(
+                ErrorCode::TaskEnded,
+                task.status.as_str(),
+            ));
         }
         let limit = limit!(limits, events_per_task_max);
         if self.last as usize >= limit.value && !event.is_of_deal() {
@@ -70,7 +78,10 @@ impl Inbox {
     /// A name that has an event of which the worker does not know yet.
     #[must_use]
     pub fn unseen<'a>(&self, awaited: &'a AwaitedEvents) -> Option<&'a String> {
-        let is_unseen = |name: &String, known: u32| self.by_name.get(name).is_some_and(|last| *last > known);
-        awaited.iter().find_map(|(name, known)| is_unseen(name, *known).then_some(name))
+        let is_unseen =
+            |name: &String, known: u32| self.by_name.get(name).is_some_and(|last| *last > known);
+        awaited
+            .iter()
+            .find_map(|(name, known)| is_unseen(name, *known).then_some(name))
     }
 }

@@ -17,7 +17,10 @@ pub struct EventOutline {
 /// The name of the events whose callback URL a record has fetched.
 #[must_use]
 pub fn callback_name(record: &StepRecord) -> Option<&str> {
-    record.name.strip_prefix("url of ").filter(|_| record.kind == StepKind::Step)
+    record
+        .name
+        .strip_prefix("url of ")
+        .filter(|_| record.kind == StepKind::Step)
 }
 
 /// Compares the records of an earlier task with those that its retry starts with.
@@ -32,7 +35,10 @@ struct Comparison<'a> {
 impl Comparison<'_> {
     /// The steps and calls that could have passed the URL on to a service, because they had not ended when it was fetched.
     fn work_with_url(&self, name: &str) -> impl Iterator<Item = &StepRecord> {
-        let urls = self.earlier.iter().filter(|record| callback_name(record) == Some(name));
+        let urls = self
+            .earlier
+            .iter()
+            .filter(|record| callback_name(record) == Some(name));
         let since = urls.filter_map(|record| record.order).min().unwrap_or(0);
         self.earlier.iter().filter(move |record| {
             matches!(record.kind, StepKind::Step | StepKind::Call)
@@ -47,10 +53,14 @@ impl Comparison<'_> {
         let mut work = self.work_with_url(&callback.name);
         match self.repeated_takers.get(&callback.number) {
             Some(_) if self.kept.is_empty() => true,
-            Some(taker) => work.any(|record| is_repeated(record) && taker.order > Some(record.began)),
+            Some(taker) => {
+                work.any(|record| is_repeated(record) && taker.order > Some(record.began))
+            }
             // Nothing shows which step an untaken callback reports on, so it is stale only if all finished ones are repeated.
             None => {
-                let mut finished = work.filter(|record| record.status == StepStatus::Completed).peekable();
+                let mut finished = work
+                    .filter(|record| record.status == StepStatus::Completed)
+                    .peekable();
                 finished.peek().is_some() && finished.all(is_repeated)
             }
         }
@@ -61,22 +71,34 @@ impl Comparison<'_> {
 #[must_use]
 pub fn withheld(events: &[EventOutline], earlier: &[StepRecord], kept: &[StepRecord]) -> Vec<u32> {
     let taken: HashSet<u32> = kept.iter().filter_map(|record| record.event).collect();
-    let takers = earlier.iter().filter_map(|record| Some((record.event?, record)));
+    let takers = earlier
+        .iter()
+        .filter_map(|record| Some((record.event?, record)));
     let comparison = Comparison {
         earlier,
         kept: kept.iter().map(|record| record.number).collect(),
-        repeated_takers: takers.filter(|(number, _)| !taken.contains(number)).collect(),
+        repeated_takers: takers
+            .filter(|(number, _)| !taken.contains(number))
+            .collect(),
     };
-    let is_needed_again = |event: &EventOutline| comparison.repeated_takers.contains_key(&event.number);
+    let is_needed_again =
+        |event: &EventOutline| comparison.repeated_takers.contains_key(&event.number);
     // If one event of a name is gone, the others would reach the wrong `receive`.
-    let lost = events.iter().filter(|event| !event.has_body && is_needed_again(event));
+    let lost = events
+        .iter()
+        .filter(|event| !event.has_body && is_needed_again(event));
     let incomplete: HashSet<&str> = lost.map(|event| event.name.as_str()).collect();
     let is_withheld = |event: &&EventOutline| {
         is_needed_again(event) && incomplete.contains(event.name.as_str())
             || event.is_callback && comparison.is_stale(event)
     };
-    let deliverable = events.iter().filter(|event| event.has_body && !taken.contains(&event.number));
-    deliverable.filter(is_withheld).map(|event| event.number).collect()
+    let deliverable = events
+        .iter()
+        .filter(|event| event.has_body && !taken.contains(&event.number));
+    deliverable
+        .filter(is_withheld)
+        .map(|event| event.number)
+        .collect()
 }
 
 #[cfg(test)]
@@ -90,12 +112,21 @@ mod tests {
             began: number - 1,
             order: Some(number),
             name: (*name).into(),
-            kind: if *name == "receive" { StepKind::Event } else { StepKind::Step },
+            kind: if *name == "receive" {
+                StepKind::Event
+            } else {
+                StepKind::Step
+            },
             event: (*name == "receive").then_some(1),
             ..StepRecord::default()
         };
         let records: Vec<StepRecord> = (1..).zip(operations).map(record).collect();
-        let callback = EventOutline { number: 1, name: "done".into(), is_callback: true, has_body: true };
+        let callback = EventOutline {
+            number: 1,
+            name: "done".into(),
+            is_callback: true,
+            has_body: true,
+        };
         !withheld(&[callback], &records, &records[..kept]).is_empty()
     }
 
@@ -106,12 +137,18 @@ mod tests {
             [0, 1, 2, 3, 4].map(|kept| is_withheld(&operations, kept)),
             [true, true, true, false, false]
         );
-        assert!(!is_withheld(&["first", "check", "url of done", "receive"], 1));
+        assert!(!is_withheld(
+            &["first", "check", "url of done", "receive"],
+            1
+        ));
     }
 
     #[test]
     fn an_untaken_callback_is_withheld_if_all_work_that_had_its_url_is_repeated() {
         let operations = ["check", "url of done", "render", "log"];
-        assert_eq!([0, 2, 3, 4].map(|kept| is_withheld(&operations, kept)), [true, true, false, false]);
+        assert_eq!(
+            [0, 2, 3, 4].map(|kept| is_withheld(&operations, kept)),
+            [true, true, false, false]
+        );
     }
 }

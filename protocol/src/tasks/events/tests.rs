@@ -23,8 +23,16 @@ fn sent(name: &str, key: Option<&str>) -> NewEvent {
 }
 
 fn called(headers: &[(&str, &str)], key: Option<&str>) -> NewEvent {
-    let headers = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-    let callback = Callback { body: vec![0xFF, 0], headers, query: String::new(), key: key.map(Into::into) };
+    let headers = headers
+        .iter()
+        .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+        .collect();
+    let callback = Callback {
+        body: vec![0xFF, 0],
+        headers,
+        query: String::new(),
+        key: key.map(Into::into),
+    };
     NewEvent::callback("paid".into(), callback, &Limits::default()).unwrap()
 }
 
@@ -41,51 +49,118 @@ fn a_key_counts_once_for_each_name_and_source() {
         sent("paid", Some("")),
         sent("paid", Some("")),
     ];
-    let arrivals =
-        events.map(|event| inbox.add(&event, &task_in(TaskStatus::Pending), &Limits::default()).unwrap());
+    let arrivals = events.map(|event| {
+        inbox
+            .add(&event, &task_in(TaskStatus::Pending), &Limits::default())
+            .unwrap()
+    });
     let (new, again) = (Arrival::New, Arrival::Repeated);
-    assert_eq!(arrivals, [new(1), new(2), new(3), again(1), again(3), again(3), new(4), new(5)]);
+    assert_eq!(
+        arrivals,
+        [
+            new(1),
+            new(2),
+            new(3),
+            again(1),
+            again(3),
+            again(3),
+            new(4),
+            new(5)
+        ]
+    );
 }
 
 fn task_in(status: TaskStatus) -> Task {
     let agent = AgentId::from_bytes([1; 16]);
-    Task { status, ..TaskBuilder::new(TaskId::from_bytes([1; 16]), agent).direct(agent) }
+    Task {
+        status,
+        ..TaskBuilder::new(TaskId::from_bytes([1; 16]), agent).direct(agent)
+    }
 }
 
 #[test]
 fn of_ended_tasks_only_a_failed_one_takes_new_events() {
-    let (mut inbox, limits) = (Inbox::default(), Limits { events_per_task_max: 2, ..Limits::default() });
-    let mut add =
-        |key, status| inbox.add(&sent("paid", Some(key)), &task_in(status), &limits).map_err(|why| why.code);
+    let (mut inbox, limits) = (
+        Inbox::default(),
+        Limits {
+            events_per_task_max: 2,
+            ..Limits::default()
+        },
+    );
+    let mut add = |key, status| {
+        inbox
+            .add(&sent("paid", Some(key)), &task_in(status), &limits)
+            .map_err(|why| why.code)
+    };
     assert_eq!(add("a", TaskStatus::Failed), Ok(Arrival::New(1)));
     assert_eq!(add("b", TaskStatus::Completed), Err(ErrorCode::TaskEnded));
     assert_eq!(add("b", TaskStatus::Cancelled), Err(ErrorCode::TaskEnded));
     assert_eq!(add("a", TaskStatus::Completed), Ok(Arrival::Repeated(1)));
     assert_eq!(add("b", TaskStatus::InProgress), Ok(Arrival::New(2)));
-    assert_eq!(add("c", TaskStatus::InProgress), Err(ErrorCode::LimitReached));
+    assert_eq!(
+        add("c", TaskStatus::InProgress),
+        Err(ErrorCode::LimitReached)
+    );
     let retry = TaskId::from_bytes([2; 16]);
     inbox.retry = Some(retry);
     assert_eq!(
-        inbox.add(&sent("paid", None), &task_in(TaskStatus::Cancelled), &limits),
+        inbox.add(
+            &sent("paid", None),
+            &task_in(TaskStatus::Cancelled),
+            &limits
+        ),
         Ok(Arrival::ForRetry(retry))
     );
 }
 
 #[test]
 fn a_callback_keeps_its_bytes_and_the_headers_that_are_for_its_handler() {
-    let headers = [("x-sig", "a"), ("cookie", "session"), ("x-sig", "b"), ("connection", "close")];
-    let NewEvent { name, body, headers, .. } = called(&headers, None);
-    let stored = StoredEvent { number: 1, name, at: Timestamp::default(), is_taken: false, headers, body };
+    let headers = [
+        ("x-sig", "a"),
+        ("cookie", "session"),
+        ("x-sig", "b"),
+        ("connection", "close"),
+    ];
+    let NewEvent {
+        name,
+        body,
+        headers,
+        ..
+    } = called(&headers, None);
+    let stored = StoredEvent {
+        number: 1,
+        name,
+        at: Timestamp::default(),
+        is_taken: false,
+        headers,
+        body,
+    };
     let shown = TaskEvent::of(stored.clone(), true);
     assert_eq!((shown.text, shown.base64.as_deref()), (None, Some("/wA=")));
-    assert_eq!(shown.headers.as_ref().map(Json::as_str), Some(r#"{"x-sig":"a, b"}"#));
+    assert_eq!(
+        shown.headers.as_ref().map(Json::as_str),
+        Some(r#"{"x-sig":"a, b"}"#)
+    );
     let hidden = TaskEvent::of(stored, false);
-    assert_eq!((hidden.text, hidden.base64, hidden.headers), (None, None, None));
+    assert_eq!(
+        (hidden.text, hidden.base64, hidden.headers),
+        (None, None, None)
+    );
 
-    let limits = Limits { task_event_bytes_max: 4, ..Limits::default() };
-    let large = Callback { body: vec![0; 3], ..Callback::default() };
+    let limits = Limits {
+        task_event_bytes_max: 4,
+        ..Limits::default()
+    };
+    let large = Callback {
+        body: vec![0; 3],
+        ..Callback::default()
+    };
     let refusal = NewEvent::callback("paid".into(), large, &limits).unwrap_err();
-    assert_eq!(refusal.code, ErrorCode::PayloadTooLarge, "its headers count too");
+    assert_eq!(
+        refusal.code,
+        ErrorCode::PayloadTooLarge,
+        "its headers count too"
+    );
 }
 
 #[test]
@@ -99,26 +174,50 @@ fn a_name_that_nobody_could_mean_is_refused() {
 #[test]
 fn a_parked_task_wakes_only_for_a_name_that_it_waits_for() {
     let builder = || TaskBuilder::new(TaskId::from_bytes([1; 16]), AgentId::from_bytes([2; 16]));
-    let worker = Worker { agent: AgentId::from_bytes([3; 16]), socket: None };
+    let worker = Worker {
+        agent: AgentId::from_bytes([3; 16]),
+        socket: None,
+    };
     let now = Timestamp::default();
     for wake_at_first in [None, Some(true)] {
-        let task = builder().owned_by(Some(UserId::from_bytes([4; 16]))).queued(&TaskRequest::default());
+        let task = builder()
+            .owned_by(Some(UserId::from_bytes([4; 16])))
+            .queued(&TaskRequest::default());
         let mut job = Job::new_task(Arc::new(task.unwrap()));
         let events = Some([("paid".to_owned(), 0)].into());
-        let (_, act) =
-            Release { events, wake_at_first, ..Release::default() }.read(&Limits::default()).unwrap();
+        let (_, act) = Release {
+            events,
+            wake_at_first,
+            ..Release::default()
+        }
+        .read(&Limits::default())
+        .unwrap();
         job.apply(&Event::Claim(worker, None), now, 0).unwrap();
-        job.apply(&Event::Call(worker, Some(1), act), now, 0).unwrap();
+        job.apply(&Event::Call(worker, Some(1), act), now, 0)
+            .unwrap();
         job.take_signal(Signal::Event("shipped".into()), now);
-        assert_eq!((job.work.phase, job.work.waits.waiting_for()), (Phase::Parked, vec![WaitingFor::Event]));
+        assert_eq!(
+            (job.work.phase, job.work.waits.waiting_for()),
+            (Phase::Parked, vec![WaitingFor::Event])
+        );
         job.take_signal(Signal::Event("paid".into()), now);
-        assert_eq!((job.work.phase, job.work.waits.waiting_for()), (Phase::Queued, Vec::new()));
+        assert_eq!(
+            (job.work.phase, job.work.waits.waiting_for()),
+            (Phase::Queued, Vec::new())
+        );
     }
 }
 
 #[test]
 fn a_worker_has_missed_only_a_later_event_of_its_names() {
-    let inbox = Inbox { by_name: [("paid".into(), 2), ("shipped".into(), 3)].into(), ..Inbox::default() };
-    let missed = |known| inbox.unseen(&[("paid".to_owned(), known), ("lost".to_owned(), 0)].into()).cloned();
+    let inbox = Inbox {
+        by_name: [("paid".into(), 2), ("shipped".into(), 3)].into(),
+        ..Inbox::default()
+    };
+    let missed = |known| {
+        inbox
+            .unseen(&[("paid".to_owned(), known), ("lost".to_owned(), 0)].into())
+            .cloned()
+    };
     assert_eq!((missed(1), missed(2)), (Some("paid".to_owned()), None));
 }

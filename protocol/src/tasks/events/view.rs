@@ -43,14 +43,28 @@ pub struct TaskEvent {
 fn split_query(stored: Json) -> (Option<Json>, Option<String>) {
     let mut headers: BTreeMap<String, String> = stored.parse().unwrap_or_default();
     let query = headers.remove(STORED_QUERY);
-    (Some(if query.is_some() { Json::of(&headers) } else { stored }), query)
+    (
+        Some(if query.is_some() {
+            Json::of(&headers)
+        } else {
+            stored
+        }),
+        query,
+    )
 }
 
 impl TaskEvent {
     /// A callback may hold the worker's secrets, as a step's result may.
     #[must_use]
     pub fn of(event: StoredEvent, may_see_callbacks: bool) -> Self {
-        let StoredEvent { number, name, at, is_taken, headers, body } = event;
+        let StoredEvent {
+            number,
+            name,
+            at,
+            is_taken,
+            headers,
+            body,
+        } = event;
         let callback = headers.is_some();
         let is_shown = may_see_callbacks || !callback;
         let (text, base64) = match String::from_utf8(body) {
@@ -58,18 +72,42 @@ impl TaskEvent {
             Ok(text) => (Some(text), None),
             Err(binary) => (None, Some(STANDARD.encode(binary.as_bytes()))),
         };
-        let (headers, query) = headers.filter(|_| is_shown).map(split_query).unwrap_or_default();
-        Self { number, name, at, taken: is_taken, callback, text, base64, headers, query }
+        let (headers, query) = headers
+            .filter(|_| is_shown)
+            .map(split_query)
+            .unwrap_or_default();
+        Self {
+            number,
+            name,
+            at,
+            taken: is_taken,
+            callback,
+            text,
+            base64,
+            headers,
+            query,
+        }
     }
 
     /// For people: the beginning of a body as text, which may end within a character, and no headers.
     #[must_use]
     pub fn preview(event: StoredEvent, may_see_callbacks: bool) -> Self {
-        let headers: serde_json::Value =
-            event.headers.as_ref().and_then(|headers| headers.parse().ok()).unwrap_or_default();
+        let headers: serde_json::Value = event
+            .headers
+            .as_ref()
+            .and_then(|headers| headers.parse().ok())
+            .unwrap_or_default();
         let encoding = charset::detect(&event.body, headers["content-type"].as_str(), false);
-        let body = encoding.decode_with_bom_removal(&event.body).0.into_owned().into_bytes();
-        Self { headers: None, query: None, ..Self::of(StoredEvent { body, ..event }, may_see_callbacks) }
+        let body = encoding
+            .decode_with_bom_removal(&event.body)
+            .0
+            .into_owned()
+            .into_bytes();
+        Self {
+            headers: None,
+            query: None,
+            ..Self::of(StoredEvent { body, ..event }, may_see_callbacks)
+        }
     }
 }
 

@@ -17,7 +17,9 @@ use crate::tasks::events::event::{AwaitedEvents, NewEvent};
 use crate::tasks::record::amounts::Amounts;
 use crate::tasks::record::budget::Asked;
 use crate::tasks::record::progress::Percent;
-use crate::tasks::record::questions::{Answer, AnsweredBy, AnswersRequest, Authority, Question, Respondent};
+use crate::tasks::record::questions::{
+    Answer, AnsweredBy, AnswersRequest, Authority, Question, Respondent,
+};
 use crate::tasks::record::terms::{Lane, SenderTerms};
 use crate::tasks::record::{Ending, Note};
 
@@ -156,7 +158,11 @@ pub enum Signal {
     /// The rules have room, so the task returns to its lane.
     Admit,
     /// This task of the root's tree has found the budget spent after so many grants.
-    Stopped { task: TaskId, grants: u32, question: Option<Box<Question>> },
+    Stopped {
+        task: TaskId,
+        grants: u32,
+        question: Option<Box<Question>>,
+    },
     /// The root's client has given its budget these totals.
     ChangeBudget(Amounts),
     /// A descendant's price was refunded to this owner, whose budgets may have room again.
@@ -190,7 +196,14 @@ impl Act {
     #[must_use]
     pub fn follows_chunks(&self) -> bool {
         self.ends_claim()
-            || matches!(self, Self::Wait(_) | Self::Renew(Report { input_needed: Some(true), .. }))
+            || matches!(
+                self,
+                Self::Wait(_)
+                    | Self::Renew(Report {
+                        input_needed: Some(true),
+                        ..
+                    })
+            )
     }
 }
 
@@ -283,13 +296,19 @@ impl Event {
     /// The questions that it asks.
     #[must_use]
     pub fn questions(&self) -> &[Question] {
-        if let Self::Call(_, _, Act::Wait(wait)) = self { &wait.questions } else { &[] }
+        if let Self::Call(_, _, Act::Wait(wait)) = self {
+            &wait.questions
+        } else {
+            &[]
+        }
     }
 
     /// The events that it parks the task for, if any.
     #[must_use]
     pub fn awaited_events(&self) -> Option<&AwaitedEvents> {
-        let Self::Call(_, _, Act::Wait(wait)) = self else { return None };
+        let Self::Call(_, _, Act::Wait(wait)) = self else {
+            return None;
+        };
         Some(&wait.events).filter(|events| !events.is_empty())
     }
 
@@ -297,8 +316,16 @@ impl Event {
     #[must_use]
     pub fn question_ids(&self) -> Vec<&str> {
         match self {
-            Self::Answers(request, _) => request.answers.iter().map(|answer| &*answer.question).collect(),
-            _ => self.questions().iter().map(|question| &*question.id).collect(),
+            Self::Answers(request, _) => request
+                .answers
+                .iter()
+                .map(|answer| &*answer.question)
+                .collect(),
+            _ => self
+                .questions()
+                .iter()
+                .map(|question| &*question.id)
+                .collect(),
         }
     }
 
@@ -309,12 +336,21 @@ impl Event {
             Self::Call(
                 _,
                 _,
-                Act::Complete(document) | Act::Fail { error: document, .. } | Act::GiveUp(document),
+                Act::Complete(document)
+                | Act::Fail {
+                    error: document, ..
+                }
+                | Act::GiveUp(document),
             ) => document.as_bytes().len(),
             Self::Call(_, _, Act::Wait(wait)) => {
-                Json::of(&(&wait.questions, &wait.checkpoint, &wait.until_first, &wait.events))
-                    .as_bytes()
-                    .len()
+                Json::of(&(
+                    &wait.questions,
+                    &wait.checkpoint,
+                    &wait.until_first,
+                    &wait.events,
+                ))
+                .as_bytes()
+                .len()
                     + wait.steps.as_ref().map_or(0, |writes| writes.bytes())
                     + wait.cleanup.as_ref().map_or(0, |change| change.bytes())
             }
@@ -433,6 +469,10 @@ pub enum Effect {
 impl Effect {
     #[must_use]
     pub fn note(&self) -> Option<&Note> {
-        if let Self::Noted(note) = self { Some(note) } else { None }
+        if let Self::Noted(note) = self {
+            Some(note)
+        } else {
+            None
+        }
     }
 }

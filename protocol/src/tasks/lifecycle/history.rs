@@ -26,14 +26,26 @@ pub struct TimelineEvent {
 /// The entries that a job's changes add, in order.
 #[must_use]
 pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
-    let Some(task) = job.task() else { return Vec::new() };
+    let Some(task) = job.task() else {
+        return Vec::new();
+    };
     let mut events = Vec::new();
     if let Some(created) = &job.as_created {
         let at = task.created_at;
-        let is_delayed = created.queue.as_ref().is_some_and(|record| record.available_at > at);
-        let held_behind = if task.cleanup().is_some() { "cleanup" } else { "turn" };
-        let reason =
-            created.is_withheld().then_some(held_behind).or(is_delayed.then_some("delay")).map(Into::into);
+        let is_delayed = created
+            .queue
+            .as_ref()
+            .is_some_and(|record| record.available_at > at);
+        let held_behind = if task.cleanup().is_some() {
+            "cleanup"
+        } else {
+            "turn"
+        };
+        let reason = created
+            .is_withheld()
+            .then_some(held_behind)
+            .or(is_delayed.then_some("delay"))
+            .map(Into::into);
         events.push(TimelineEvent {
             name: "task_created",
             agent: Some(task.client),
@@ -55,9 +67,15 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
     }
     let is_start = job.work.policy.is_named && job.work.is_first_attempt();
     for effect in &job.effects {
-        let left_behind = if let Effect::Steps(_, writes) = effect { writes.left_behind() } else { None };
+        let left_behind = if let Effect::Steps(_, writes) = effect {
+            writes.left_behind()
+        } else {
+            None
+        };
         let (name, agent) = match effect {
-            Effect::Steps(agent, _) if left_behind.is_some() => ("task_steps_left_behind", Some(*agent)),
+            Effect::Steps(agent, _) if left_behind.is_some() => {
+                ("task_steps_left_behind", Some(*agent))
+            }
             Effect::Claimed(agent) if is_start => ("task_started", Some(*agent)),
             Effect::Claimed(agent) => ("task_claimed", Some(*agent)),
             Effect::Requeued(agent, ..) => ("task_requeued", Some(*agent)),
@@ -71,19 +89,36 @@ pub fn timeline(job: &Job) -> Vec<TimelineEvent> {
             _ => continue,
         };
         let (reason, message) = match effect {
-            Effect::Requeued(_, reason, _, message) => (Some(reason.as_str().into()), message.as_deref()),
-            Effect::Parked(_) => {
-                (Some(job.work.waits.reasons().join(",")).filter(|reasons| !reasons.is_empty()), None)
+            Effect::Requeued(_, reason, _, message) => {
+                (Some(reason.as_str().into()), message.as_deref())
             }
+            Effect::Parked(_) => (
+                Some(job.work.waits.reasons().join(",")).filter(|reasons| !reasons.is_empty()),
+                None,
+            ),
             Effect::Limited(rule) => (Some("rule".into()), Some(rule.as_str())),
-            Effect::Answered { .. } => (job.work.waits.questions().next().map(|_| "input".into()), None),
+            Effect::Answered { .. } => (
+                job.work.waits.questions().next().map(|_| "input".into()),
+                None,
+            ),
             _ => (None, left_behind.as_deref()),
         };
         // PostgreSQL stores no U+0000.
         let message = message.map(|text| cut_middle(text, MESSAGE_CHARS_MAX).replace('\0', " "));
-        let claimed = job.record().filter(|_| matches!(effect, Effect::Claimed(_)));
-        let worker_name = claimed.and_then(|record| record.last_worker()).map(|worker| worker.name.clone());
-        events.push(TimelineEvent { name, agent, at: task.updated_at, reason, message, worker_name });
+        let claimed = job
+            .record()
+            .filter(|_| matches!(effect, Effect::Claimed(_)));
+        let worker_name = claimed
+            .and_then(|record| record.last_worker())
+            .map(|worker| worker.name.clone());
+        events.push(TimelineEvent {
+            name,
+            agent,
+            at: task.updated_at,
+            reason,
+            message,
+            worker_name,
+        });
     }
     events
 }
@@ -102,9 +137,17 @@ pub fn outcomes(jobs: &[Job]) -> BTreeMap<AgentId, Outcomes> {
     for job in jobs {
         let Some(task) = job.task() else { continue };
         for effect in &job.effects {
-            let Effect::Ended(ending, by) = effect else { continue };
+            let Effect::Ended(ending, by) = effect else {
+                continue;
+            };
             // In a queue only what the worker reports counts, or a client could ruin any reputation with short deadlines.
-            let Some(agent) = (if job.is_direct() { Some(task.provider) } else { *by }) else { continue };
+            let Some(agent) = (if job.is_direct() {
+                Some(task.provider)
+            } else {
+                *by
+            }) else {
+                continue;
+            };
             match ending.status {
                 // An agent's tasks for itself do not count, or it could earn a reputation with its own children.
                 _ if agent == task.client => {}
@@ -130,13 +173,25 @@ pub struct Strikes {
 #[must_use]
 pub fn strikes(jobs: &[Job]) -> BTreeMap<AgentId, Strikes> {
     let mut strikes: BTreeMap<AgentId, Strikes> = BTreeMap::new();
-    let is_for_anybody =
-        |job: &&Job| job.record().is_some_and(|record| record.terms.audience == QueueAudience::Anybody);
-    for effect in jobs.iter().filter(is_for_anybody).flat_map(|job| &job.effects) {
+    let is_for_anybody = |job: &&Job| {
+        job.record()
+            .is_some_and(|record| record.terms.audience == QueueAudience::Anybody)
+    };
+    for effect in jobs
+        .iter()
+        .filter(is_for_anybody)
+        .flat_map(|job| &job.effects)
+    {
         match effect {
             Effect::Strike(agent) => strikes.entry(*agent).or_default().added += 1,
             Effect::Ended(ending, Some(agent)) if ending.status == TaskStatus::Completed => {
-                strikes.insert(*agent, Strikes { is_cleared: true, added: 0 });
+                strikes.insert(
+                    *agent,
+                    Strikes {
+                        is_cleared: true,
+                        added: 0,
+                    },
+                );
             }
             _ => {}
         }

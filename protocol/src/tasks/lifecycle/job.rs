@@ -108,7 +108,13 @@ pub struct Job {
 }
 
 impl Job {
-    const fn new(id: TaskId, lane: Lane, work: Work, subject: Subject, placement: Placement) -> Self {
+    const fn new(
+        id: TaskId,
+        lane: Lane,
+        work: Work,
+        subject: Subject,
+        placement: Placement,
+    ) -> Self {
         Self {
             id,
             lane,
@@ -138,9 +144,21 @@ impl Job {
     /// A message that has just been published. Messages are ordered by time.
     #[must_use]
     pub fn new_message(id: TaskId, app: AppId, lane: Lane, message: Json, now: Timestamp) -> Self {
-        let policy = Policy { deadline_at: Some(now.plus_ms(MESSAGE_KEPT_MS)), ..Policy::default() };
-        let placement = Placement::Absent { owner: *app.as_bytes(), position: Some(position::first(now)) };
-        Self::new(id, lane, Work::new(policy, Phase::Queued), Subject::Message(message), placement)
+        let policy = Policy {
+            deadline_at: Some(now.plus_ms(MESSAGE_KEPT_MS)),
+            ..Policy::default()
+        };
+        let placement = Placement::Absent {
+            owner: *app.as_bytes(),
+            position: Some(position::first(now)),
+        };
+        Self::new(
+            id,
+            lane,
+            Work::new(policy, Phase::Queued),
+            Subject::Message(message),
+            placement,
+        )
     }
 
     #[must_use]
@@ -158,15 +176,25 @@ impl Job {
     #[must_use]
     pub fn new_task(task: Arc<Task>) -> Self {
         let job = Self::of_task(Task::clone(&task), None);
-        Self { as_created: Some(task), is_changed: true, ..job }
+        Self {
+            as_created: Some(task),
+            is_changed: true,
+            ..job
+        }
     }
 
     /// A stored task, with its entry if it has one.
     #[must_use]
     pub fn of_task(task: Task, mut entry: Option<QueueEntry>) -> Self {
-        let Some(record) = task.queue.as_deref() else { return Self::direct(task) };
+        let Some(record) = task.queue.as_deref() else {
+            return Self::direct(task);
+        };
         let is_delayed = record.available_at > task.created_at;
-        let first_phase = if is_delayed { Phase::Delayed(record.available_at) } else { Phase::Queued };
+        let first_phase = if is_delayed {
+            Phase::Delayed(record.available_at)
+        } else {
+            Phase::Queued
+        };
         let mut work = match &mut entry {
             Some(entry) => {
                 entry.work.waits = record.waits.clone();
@@ -176,7 +204,10 @@ impl Job {
             None => {
                 let mut policy = record.terms.policy;
                 policy.infer_given(task.created_at);
-                Work { waits: record.waits.clone(), ..Work::new(policy, first_phase) }
+                Work {
+                    waits: record.waits.clone(),
+                    ..Work::new(policy, first_phase)
+                }
             }
         };
         // The task has ended but its state has not: its entry is deleted, or it was ended as a direct task while a pool
@@ -184,31 +215,69 @@ impl Job {
         if task.status.is_final() && !work.status().is_final() {
             work.phase = Phase::Ended(task.status);
             work.attempt = record.attempt;
-            work.claim = Some(Claim::new(task.provider, None, Hold::Unwatched, task.updated_at));
+            work.claim = Some(Claim::new(
+                task.provider,
+                None,
+                Hold::Unwatched,
+                task.updated_at,
+            ));
         }
         let placement = match entry {
             Some(entry) => Placement::Stored(Box::new(entry)),
-            None => Placement::Absent { owner: position::quota_key(&task), position: None },
+            None => Placement::Absent {
+                owner: position::quota_key(&task),
+                position: None,
+            },
         };
         let lane = record.lane(&task.capability);
         let input_bytes = task.input_bytes();
-        Self { input_bytes, ..Self::new(task.id, lane, work, Subject::Task(Box::new(task)), placement) }
+        Self {
+            input_bytes,
+            ..Self::new(
+                task.id,
+                lane,
+                work,
+                Subject::Task(Box::new(task)),
+                placement,
+            )
+        }
     }
 
     /// The job of a direct task, whose state follows from its status alone.
     #[must_use]
     pub fn direct(task: Task) -> Self {
-        let mut work = Work::new(Policy { is_named: true, ..Policy::default() }, Phase::Queued);
+        let mut work = Work::new(
+            Policy {
+                is_named: true,
+                ..Policy::default()
+            },
+            Phase::Queued,
+        );
         if task.status != TaskStatus::Pending {
-            work.phase = if task.status.is_final() { Phase::Ended(task.status) } else { Phase::Claimed };
+            work.phase = if task.status.is_final() {
+                Phase::Ended(task.status)
+            } else {
+                Phase::Claimed
+            };
             work.attempt = 1;
-            work.claim = Some(Claim::new(task.provider, None, Hold::Unwatched, task.updated_at));
+            work.claim = Some(Claim::new(
+                task.provider,
+                None,
+                Hold::Unwatched,
+                task.updated_at,
+            ));
         }
         let lane = *task.provider.as_bytes();
         let input_bytes = task.input_bytes();
         Self {
             input_bytes,
-            ..Self::new(task.id, lane, work, Subject::Task(Box::new(task)), Placement::Direct)
+            ..Self::new(
+                task.id,
+                lane,
+                work,
+                Subject::Task(Box::new(task)),
+                Placement::Direct,
+            )
         }
     }
 
@@ -219,12 +288,19 @@ impl Job {
 
     /// Puts a direct task into its provider's lane.
     pub fn enqueue(&mut self) {
-        let Subject::Task(task) = &mut self.subject else { return };
-        let record = task.queue.insert(QueueRecord::named(task.provider, task.created_at, None));
+        let Subject::Task(task) = &mut self.subject else {
+            return;
+        };
+        let record = task
+            .queue
+            .insert(QueueRecord::named(task.provider, task.created_at, None));
         record.attempt = self.work.attempt;
         record.handoff = self.is_accepted_handoff.then_some(HandoffStage::Accepted);
         record.recorded = self.work.completed_steps.map(|_| Recorded::default());
-        self.placement = Placement::Absent { owner: position::owner_of(task), position: None };
+        self.placement = Placement::Absent {
+            owner: position::owner_of(task),
+            position: None,
+        };
         self.is_changed = true;
     }
 
@@ -237,16 +313,28 @@ impl Job {
         previous: Option<TaskId>,
         is_held: bool,
     ) {
-        let Subject::Task(task) = &mut self.subject else { return };
-        let Some(record) = &mut task.queue else { return };
-        record.links = Links { conversation: Some(conversation), previous, ..Links::default() };
+        let Subject::Task(task) = &mut self.subject else {
+            return;
+        };
+        let Some(record) = &mut task.queue else {
+            return;
+        };
+        record.links = Links {
+            conversation: Some(conversation),
+            previous,
+            ..Links::default()
+        };
         self.hold_if(is_held);
     }
 
     /// Makes a new task wait for [`Signal::Begin`] if `is_held`, and notes its record as the submitted one.
     pub fn hold_if(&mut self, is_held: bool) {
-        let Subject::Task(task) = &mut self.subject else { return };
-        let Some(record) = &mut task.queue else { return };
+        let Subject::Task(task) = &mut self.subject else {
+            return;
+        };
+        let Some(record) = &mut task.queue else {
+            return;
+        };
         if is_held && !task.status.is_final() {
             record.waits.is_withheld = true;
             record.waits.paused_at = Some(task.created_at);
@@ -265,14 +353,18 @@ impl Job {
     /// In a turn, `input_needed` asks one question, with the report's message as its prompt.
     #[must_use]
     pub fn as_question(&self, event: &Event) -> Option<Event> {
-        let Event::Call(worker, attempt, act) = event else { return None };
+        let Event::Call(worker, attempt, act) = event else {
+            return None;
+        };
         self.turn_of()?;
         let mut wait = match act {
             Act::Wait(wait) if wait.questions.is_empty() => wait.clone(),
             Act::Renew(_) => Box::new(Wait::new(act.clone())),
             _ => return None,
         };
-        let Act::Renew(report) = &mut wait.act else { return None };
+        let Act::Renew(report) = &mut wait.act else {
+            return None;
+        };
         report.input_needed.take().filter(|is_needed| *is_needed)?;
         if !self.work.waits.is_asking() {
             wait.questions.push(Question::input(
@@ -286,7 +378,9 @@ impl Job {
     /// Whether the job's effects include its end.
     #[must_use]
     pub fn has_just_ended(&self) -> bool {
-        self.effects.iter().any(|effect| matches!(effect, Effect::Ended(..)))
+        self.effects
+            .iter()
+            .any(|effect| matches!(effect, Effect::Ended(..)))
     }
 
     #[must_use]
@@ -310,7 +404,9 @@ impl Job {
     pub fn apply(&mut self, event: &Event, now: Timestamp, chance: u8) -> Result<(), Refusal> {
         if let Some((task, record)) = self.task().zip(self.record()) {
             match event {
-                Event::Call(worker, ..) if worker.agent == task.client && !task.admits_own_client() => {
+                Event::Call(worker, ..)
+                    if worker.agent == task.client && !task.admits_own_client() =>
+                {
                     return Err(ErrorCode::Forbidden.into());
                 }
                 Event::Call(worker, ..)
@@ -318,10 +414,18 @@ impl Job {
                 {
                     return Err(ErrorCode::NotFound.into());
                 }
-                Event::Call(_, _, Act::Wait(wait)) => task.check_charge(wait.charged.unwrap_or_default())?,
-                Event::Refused(agent, _) if *agent != task.provider => return Err(ErrorCode::NotFound.into()),
-                Event::AddChild { by, .. } if *by != task.provider => return Err(claim_lost(record.attempt)),
-                Event::AddRetriedChild(_) if record.is_erased => return Err(ErrorCode::NotFound.into()),
+                Event::Call(_, _, Act::Wait(wait)) => {
+                    task.check_charge(wait.charged.unwrap_or_default())?
+                }
+                Event::Refused(agent, _) if *agent != task.provider => {
+                    return Err(ErrorCode::NotFound.into());
+                }
+                Event::AddChild { by, .. } if *by != task.provider => {
+                    return Err(claim_lost(record.attempt));
+                }
+                Event::AddRetriedChild(_) if record.is_erased => {
+                    return Err(ErrorCode::NotFound.into());
+                }
                 // The task's next provider would become a party to the children.
                 Event::Reassign { .. } if record.links.has_children => {
                     return Err(Refusal::saying(
@@ -335,7 +439,10 @@ impl Job {
                         && task.paid_limit().is_some()
                         && task.waits_if_spent() =>
                 {
-                    let totals = task.budget().map(|(budget, waits)| budget.total(waits)).unwrap_or_default();
+                    let totals = task
+                        .budget()
+                        .map(|(budget, waits)| budget.total(waits))
+                        .unwrap_or_default();
                     return self.apply(&Event::Signal(Signal::ChangeBudget(totals)), now, chance);
                 }
                 Event::Reassign { .. } => _ = task.status.after(TaskAction::Reassign)?,
@@ -350,7 +457,10 @@ impl Job {
         let is_outdated = |record: &QueueRecord| {
             record.input_needed != self.work.input_needed
                 || record.waits != self.work.waits
-                || self.work.restored_at.is_some_and(|at| record.restored_at != Some(at))
+                || self
+                    .work
+                    .restored_at
+                    .is_some_and(|at| record.restored_at != Some(at))
                 || !record.links.has_children && !self.work.children.is_empty()
         };
         if !effects.is_empty() || self.record().is_some_and(is_outdated) {
@@ -367,7 +477,9 @@ impl Job {
     }
 
     fn update_task(&mut self, effects: &[Effect], now: Timestamp) {
-        let Subject::Task(task) = &mut self.subject else { return };
+        let Subject::Task(task) = &mut self.subject else {
+            return;
+        };
         self.is_changed = true;
         task.updated_at = now.max(task.updated_at.plus_ms(1));
         for effect in effects {
@@ -388,11 +500,15 @@ impl Job {
                     task.provider = *provider;
                     self.lane = *provider.as_bytes();
                 }
-                Effect::Reported(report) if report.percent.is_some() || report.message.is_some() => {
+                Effect::Reported(report)
+                    if report.percent.is_some() || report.message.is_some() =>
+                {
                     let before = task.progress.as_ref().map(|progress| progress.percent);
                     let percent = report.percent.or(before).or(Percent::new(0.0));
-                    task.progress =
-                        percent.map(|percent| Progress { percent, message: report.message.clone() });
+                    task.progress = percent.map(|percent| Progress {
+                        percent,
+                        message: report.message.clone(),
+                    });
                 }
                 Effect::Ended(ending, _) => {
                     let (output, error) = ending.documents();
@@ -402,7 +518,9 @@ impl Job {
                     task.ended_at = Some(task.updated_at);
                 }
                 Effect::Charge(total) => self.charges.extend(task.charge(*total, now)),
-                Effect::Settle => (self.settlement, task.payment.escrow) = task.settlement(task.status, now),
+                Effect::Settle => {
+                    (self.settlement, task.payment.escrow) = task.settlement(task.status, now)
+                }
                 _ => {}
             }
         }
@@ -412,8 +530,12 @@ impl Job {
         if self.is_direct() {
             return;
         }
-        let Subject::Task(task) = &mut self.subject else { return };
-        let Some(record) = &mut task.queue else { return };
+        let Subject::Task(task) = &mut self.subject else {
+            return;
+        };
+        let Some(record) = &mut task.queue else {
+            return;
+        };
         record.attempt = self.work.attempt;
         record.tries = self.work.tries_used();
         record.restored_at = self.work.restored_at.or(record.restored_at);
@@ -434,11 +556,14 @@ impl Job {
                 }
                 Effect::Requeued(_, _, at, _) => record.available_at = *at,
                 Effect::Reassigned { provider, .. } => {
-                    let audience =
-                        std::mem::replace(&mut record.terms.audience, QueueAudience::Provider(*provider));
+                    let audience = std::mem::replace(
+                        &mut record.terms.audience,
+                        QueueAudience::Provider(*provider),
+                    );
                     record.handoff = record.handoff.filter(|_| audience == record.terms.audience);
                     // An agent keeps its own step records.
-                    if audience != record.terms.audience && record.workers.first() != Some(provider) {
+                    if audience != record.terms.audience && record.workers.first() != Some(provider)
+                    {
                         (record.recorded, self.work.completed_steps) = (None, None);
                         record.continues.clear();
                         record.continues_in_part.clear();
@@ -451,7 +576,9 @@ impl Job {
                 Effect::OutputRestarted => record.output_restart = Some(self.work.attempt),
                 Effect::Cleanup(_) => record.has_cleanups = true,
                 Effect::DeadLetter => record.is_dead_letter = true,
-                Effect::Options { by, is_forwarded, .. } => record.note_new_options(*by, *is_forwarded),
+                Effect::Options {
+                    by, is_forwarded, ..
+                } => record.note_new_options(*by, *is_forwarded),
                 _ => {}
             }
         }
@@ -472,11 +599,13 @@ impl Job {
             TaskStatus::Cancelled => Some(Reason::Cancelled),
             TaskStatus::Failed if self.record()?.is_dead_letter => {
                 let error: Error = self.task()?.error.as_ref()?.parse().ok()?;
-                Some(if [DEADLINE_EXCEEDED, INPUT_EXPIRED].contains(&error.r#type.as_str()) {
-                    Reason::Deadline
-                } else {
-                    Reason::Lease
-                })
+                Some(
+                    if [DEADLINE_EXCEEDED, INPUT_EXPIRED].contains(&error.r#type.as_str()) {
+                        Reason::Deadline
+                    } else {
+                        Reason::Lease
+                    },
+                )
             }
             TaskStatus::Completed | TaskStatus::Failed => (!is_newest).then_some(Reason::Lease),
             TaskStatus::InProgress if is_newest => None,

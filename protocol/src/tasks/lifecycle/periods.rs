@@ -51,7 +51,10 @@ impl Period {
 
     #[must_use]
     pub fn has_failed(&self) -> bool {
-        matches!(self.reason.as_deref(), Some("failed" | "lease" | "silent" | "deadline"))
+        matches!(
+            self.reason.as_deref(),
+            Some("failed" | "lease" | "silent" | "deadline")
+        )
     }
 
     #[must_use]
@@ -108,14 +111,19 @@ pub fn periods(timeline: &[TimelineEntry]) -> Vec<Period> {
         let event = entry.event.trim_start_matches("task_");
         let is_asking = |period: &Period| {
             period.ended_at.is_none()
-                && period.reason.as_deref().is_some_and(|reason| reason.contains("input"))
+                && period
+                    .reason
+                    .as_deref()
+                    .is_some_and(|reason| reason.contains("input"))
         };
         let next = match event {
             "created" | "woken" | "reassigned" => begin(PeriodKind::Queued, entry.reason.clone()),
             "requeued" => begin(PeriodKind::Queued, Some("retry".into())),
             "parked" => begin(PeriodKind::Waiting, entry.reason.clone()),
-            "held" => begin(PeriodKind::Waiting, entry.reason.clone())
-                .map(|period| Period { message: entry.message.clone(), ..period }),
+            "held" => begin(PeriodKind::Waiting, entry.reason.clone()).map(|period| Period {
+                message: entry.message.clone(),
+                ..period
+            }),
             "claimed" | "started" => {
                 attempts += 1;
                 Some(Period {
@@ -131,18 +139,28 @@ pub fn periods(timeline: &[TimelineEntry]) -> Vec<Period> {
                 continue;
             }
             "answered" if entry.reason.is_none() && periods.len() > current + 1 => {
-                periods.last_mut().into_iter().for_each(|question| question.ended_at = Some(entry.at));
+                periods
+                    .last_mut()
+                    .into_iter()
+                    .for_each(|question| question.ended_at = Some(entry.at));
                 continue;
             }
             _ => continue,
         };
         // The parked period covers the same wait, so drop the question's own period.
         periods.pop_if(|question| event == "parked" && is_asking(question));
-        for period in periods.iter_mut().skip(current).filter(|period| period.ended_at.is_none()) {
+        for period in periods
+            .iter_mut()
+            .skip(current)
+            .filter(|period| period.ended_at.is_none())
+        {
             period.ended_at = Some(entry.at);
             if period.kind == PeriodKind::Attempt {
-                period.reason =
-                    entry.reason.clone().filter(|_| event == "requeued").or_else(|| Some(event.into()));
+                period.reason = entry
+                    .reason
+                    .clone()
+                    .filter(|_| event == "requeued")
+                    .or_else(|| Some(event.into()));
                 period.message.clone_from(&entry.message);
             }
         }

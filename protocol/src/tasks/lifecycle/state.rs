@@ -65,13 +65,21 @@ pub struct Claim {
 impl Claim {
     #[must_use]
     pub fn new(agent: AgentId, socket: Option<u64>, hold: Hold, heard_at: Timestamp) -> Self {
-        Self { agent, socket, hold, heard_at, resumed_at: None, load: Load::default() }
+        Self {
+            agent,
+            socket,
+            hold,
+            heard_at,
+            resumed_at: None,
+            load: Load::default(),
+        }
     }
 
     /// The time from which the worker's silence counts.
     #[must_use]
     pub fn silent_since(&self) -> Timestamp {
-        self.resumed_at.map_or(self.heard_at, |at| at.max(self.heard_at))
+        self.resumed_at
+            .map_or(self.heard_at, |at| at.max(self.heard_at))
     }
 }
 
@@ -190,9 +198,11 @@ impl Work {
     #[must_use]
     pub const fn status(&self) -> TaskStatus {
         match self.phase {
-            Phase::Delayed(_) | Phase::Queued | Phase::Held(_) | Phase::Parked | Phase::Limited(_) => {
-                TaskStatus::Pending
-            }
+            Phase::Delayed(_)
+            | Phase::Queued
+            | Phase::Held(_)
+            | Phase::Parked
+            | Phase::Limited(_) => TaskStatus::Pending,
             Phase::Claimed => TaskStatus::InProgress,
             Phase::InReview(_) => TaskStatus::Completed,
             Phase::Ended(status) => status,
@@ -237,12 +247,16 @@ impl Work {
             Event::Call(_, _, act) => act.ends_claim(),
             Event::Confirm(_, heard_at) => heard_at.plus_ms(self.policy.quiet_ms) <= now,
             Event::SocketLost { .. } | Event::HolderLost { .. } => true,
-            Event::End(..) | Event::Disqualify(_) | Event::Undelivered(_) | Event::Restored { .. } => true,
+            Event::End(..)
+            | Event::Disqualify(_)
+            | Event::Undelivered(_)
+            | Event::Restored { .. } => true,
             _ => false,
         };
         // A batch can mark a task as cancelled before it ticks it.
         may_end
-            || self.held().is_some() && (*event == Event::Tick || self.due_at().is_some_and(|at| at <= now))
+            || self.held().is_some()
+                && (*event == Event::Tick || self.due_at().is_some_and(|at| at <= now))
     }
 
     /// The failed and lost attempts that count against `tries_max`.
@@ -270,10 +284,16 @@ impl Work {
         };
         let budget_at = self.waits.budget.due_at();
         let cancelled_at = self.cancellation.as_ref().map(|(at, _)| *at);
-        [own, self.deadline_at(), self.waits.expires_at(), budget_at, cancelled_at]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            own,
+            self.deadline_at(),
+            self.waits.expires_at(),
+            budget_at,
+            cancelled_at,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// `None` while the deadline stands still.
@@ -292,6 +312,8 @@ impl Work {
     #[must_use]
     pub fn excludes(&self, worker: Worker, now: Timestamp) -> bool {
         let who = (worker.agent, worker.socket.map(|socket| socket.id));
-        self.excluded.iter().any(|(agent, socket, until)| (*agent, *socket) == who && now < *until)
+        self.excluded
+            .iter()
+            .any(|(agent, socket, until)| (*agent, *socket) == who && now < *until)
     }
 }

@@ -45,7 +45,11 @@ impl Load {
     /// A load whose suspects are not known.
     #[must_use]
     pub const fn of_claims(claims: u32) -> Self {
-        Self { claims, suspects: 0, limit: None }
+        Self {
+            claims,
+            suspects: 0,
+            limit: None,
+        }
     }
 
     /// Whether the worker may take a job with this limit too.
@@ -68,7 +72,9 @@ impl Load {
     /// suspects, and by fewer each time, so that the guilty one does run out of tries.
     #[must_use]
     pub fn others(self, limit: Option<u32>) -> u32 {
-        limit.map_or(self.claims, |limit| self.suspects.min(limit)).saturating_sub(1)
+        limit
+            .map_or(self.claims, |limit| self.suspects.min(limit))
+            .saturating_sub(1)
     }
 }
 

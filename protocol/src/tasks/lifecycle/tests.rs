@@ -33,7 +33,10 @@ fn event() -> impl Strategy<Value = Event> {
         Just(Act::Renew(Report::default())),
         Just(Act::Hold),
         Just(Act::Complete(Json::null())),
-        of(0..9_000_i64).prop_map(|delay_ms| Act::Release { delay_ms, message: None }),
+        of(0..9_000_i64).prop_map(|delay_ms| Act::Release {
+            delay_ms,
+            message: None
+        }),
         (of(any::<bool>()), of(0..9_000_i64)).prop_map(|(retry, retry_in_ms)| Act::Fail {
             error: Json::empty_object(),
             retry,
@@ -55,10 +58,17 @@ fn event() -> impl Strategy<Value = Event> {
 
 /// Asks, answers and sleeps among the other events.
 fn waiting_event() -> impl Strategy<Value = Event> {
-    let wait = (any::<bool>(), of(("[a-f]", any::<bool>())), of(0..20_000_i64)).prop_map(
-        |(releases, question, sleep_ms)| {
+    let wait = (
+        any::<bool>(),
+        of(("[a-f]", any::<bool>())),
+        of(0..20_000_i64),
+    )
+        .prop_map(|(releases, question, sleep_ms)| {
             let act = if releases {
-                Act::Release { delay_ms: None, message: None }
+                Act::Release {
+                    delay_ms: None,
+                    message: None,
+                }
             } else {
                 Act::Renew(Report::default())
             };
@@ -67,12 +77,20 @@ fn waiting_event() -> impl Strategy<Value = Event> {
                 ..Question::input(id, None)
             };
             let questions = question.map(ask).into_iter().collect();
-            Wait { questions, expires_ms: 60_000, sleep_ms: sleep_ms.filter(|_| releases), ..Wait::new(act) }
-        },
-    );
+            Wait {
+                questions,
+                expires_ms: 60_000,
+                sleep_ms: sleep_ms.filter(|_| releases),
+                ..Wait::new(act)
+            }
+        });
     let answer = ("[a-f]", any::<bool>()).prop_map(|(question, value)| AnswersRequest {
         is_forwarded: false,
-        answers: vec![Answer { question, value: Some(Json::of(&value)), ..Answer::default() }],
+        answers: vec![Answer {
+            question,
+            value: Some(Json::of(&value)),
+            ..Answer::default()
+        }],
         options: None,
     });
     prop_oneof![
@@ -87,19 +105,21 @@ fn waiting_event() -> impl Strategy<Value = Event> {
 }
 
 fn work() -> impl Strategy<Value = Work> {
-    (any::<bool>(), 1..5_u32, 0..2_i64, 0..9_000_i64).prop_map(|(is_named, tries_max, review, delay_ms)| {
-        let (deadline_at, lease_ms) = (Some(at(250_000)), Some(5_000));
-        let policy = Policy {
-            is_named,
-            deadline_at,
-            tries_max,
-            lease_ms,
-            quiet_ms: 10_000,
-            review_ms: review * 9_000,
-            given: None,
-        };
-        Work::new(policy, Phase::Delayed(at(delay_ms)))
-    })
+    (any::<bool>(), 1..5_u32, 0..2_i64, 0..9_000_i64).prop_map(
+        |(is_named, tries_max, review, delay_ms)| {
+            let (deadline_at, lease_ms) = (Some(at(250_000)), Some(5_000));
+            let policy = Policy {
+                is_named,
+                deadline_at,
+                tries_max,
+                lease_ms,
+                quiet_ms: 10_000,
+                review_ms: review * 9_000,
+                given: None,
+            };
+            Work::new(policy, Phase::Delayed(at(delay_ms)))
+        },
+    )
 }
 
 proptest! {
@@ -180,27 +200,57 @@ proptest! {
     }
 }
 
-const REST: Worker = Worker { agent: AgentId::from_bytes([1; 16]), socket: None };
-const ON_SOCKET: Worker = Worker { socket: Some(Socket { holder: 1, id: 7 }), ..REST };
+const REST: Worker = Worker {
+    agent: AgentId::from_bytes([1; 16]),
+    socket: None,
+};
+const ON_SOCKET: Worker = Worker {
+    socket: Some(Socket { holder: 1, id: 7 }),
+    ..REST
+};
 
 fn claimed_by(worker: Worker) -> Work {
-    let mut work = Work::new(Policy { quiet_ms: 10_000, ..Policy::default() }, Phase::Queued);
-    work.after(&Event::Claim(worker, Some(5_000)), at(0), 0).1.unwrap();
+    let mut work = Work::new(
+        Policy {
+            quiet_ms: 10_000,
+            ..Policy::default()
+        },
+        Phase::Queued,
+    );
+    work.after(&Event::Claim(worker, Some(5_000)), at(0), 0)
+        .1
+        .unwrap();
     work
 }
 
 #[test]
 fn lease_grace_and_silence_count_from_when_a_node_serves_again() {
-    let closed = Event::SocketLost { socket: 7, heard_at: at(0), until: at(10_000), load: Load::default() };
+    let closed = Event::SocketLost {
+        socket: 7,
+        heard_at: at(0),
+        until: at(10_000),
+        load: Load::default(),
+    };
     let mut in_grace = claimed_by(ON_SOCKET);
     in_grace.after(&closed, at(0), 0).1.unwrap();
     let check = Event::Confirm(Socket { holder: 1, id: 7 }, at(0));
-    for (mut work, allowed_ms) in
-        [(claimed_by(REST), 5_000), (in_grace, 10_000), (claimed_by(ON_SOCKET), 10_000)]
-    {
-        work.resume(Serving { since: at(100_000), grace_ms: 10_000 });
-        let event = if work.lease_expires_at().is_some() { &Event::Tick } else { &check };
-        work.after(event, at(100_000 + allowed_ms - 1), 0).1.unwrap();
+    for (mut work, allowed_ms) in [
+        (claimed_by(REST), 5_000),
+        (in_grace, 10_000),
+        (claimed_by(ON_SOCKET), 10_000),
+    ] {
+        work.resume(Serving {
+            since: at(100_000),
+            grace_ms: 10_000,
+        });
+        let event = if work.lease_expires_at().is_some() {
+            &Event::Tick
+        } else {
+            &check
+        };
+        work.after(event, at(100_000 + allowed_ms - 1), 0)
+            .1
+            .unwrap();
         assert_eq!(work.phase, Phase::Claimed);
         work.after(event, at(100_000 + allowed_ms), 0).1.unwrap();
         assert_eq!(work.phase, Phase::Queued);
@@ -209,15 +259,25 @@ fn lease_grace_and_silence_count_from_when_a_node_serves_again() {
 
 #[test]
 fn a_repeated_restore_event_keeps_the_new_claim_and_another_restore_does_not() {
-    let restored = |ms| Event::Restored { at: at(ms), is_only_offered: false };
+    let restored = |ms| Event::Restored {
+        at: at(ms),
+        is_only_offered: false,
+    };
     let mut work = claimed_by(ON_SOCKET);
     for event in [restored(5), Event::Claim(ON_SOCKET, None), restored(5)] {
         work.after(&event, at(10), 0).1.unwrap();
     }
-    assert_eq!((work.phase, work.attempt, work.tries_used()), (Phase::Claimed, 6_002, 0));
+    assert_eq!(
+        (work.phase, work.attempt, work.tries_used()),
+        (Phase::Claimed, 6_002, 0)
+    );
     assert!(!work.is_first_attempt());
     work.after(&restored(6), at(10), 0).1.unwrap();
-    assert!(work.after(&Event::Call(ON_SOCKET, Some(6_002), Act::Hold), at(10), 0).1.is_err());
+    assert!(
+        work.after(&Event::Call(ON_SOCKET, Some(6_002), Act::Hold), at(10), 0)
+            .1
+            .is_err()
+    );
     assert_eq!(work.phase, Phase::Queued);
 }
 

@@ -33,7 +33,10 @@ pub struct Amounts(BTreeMap<String, Amount>);
 /// A cost is often the product of floats, such as `1.25e-05`.
 fn read_amount(text: &str) -> Option<Amount> {
     Amount::parse(text).ok().or_else(|| {
-        let units = text.parse::<f64>().ok().filter(|units| units.is_finite() && *units >= 0.0)?;
+        let units = text
+            .parse::<f64>()
+            .ok()
+            .filter(|units| units.is_finite() && *units >= 0.0)?;
         Amount::from_micros((units * ONE as f64).round() as i64)
     })
 }
@@ -44,7 +47,11 @@ impl<'de> Deserialize<'de> for Amounts {
             let amount = text_of(&value).and_then(|text| read_amount(text.trim()));
             Ok((name, amount.ok_or_else(|| D::Error::custom(EXPECTED))?))
         };
-        BTreeMap::deserialize(deserializer)?.into_iter().map(read).collect::<Result<_, _>>().map(Self)
+        BTreeMap::deserialize(deserializer)?
+            .into_iter()
+            .map(read)
+            .collect::<Result<_, _>>()
+            .map(Self)
     }
 }
 
@@ -52,14 +59,20 @@ impl<'de> Deserialize<'de> for Amounts {
 impl<Name: Into<String>> FromIterator<(Name, i64)> for Amounts {
     fn from_iter<I: IntoIterator<Item = (Name, i64)>>(pairs: I) -> Self {
         let mut amounts = Self::default();
-        pairs.into_iter().for_each(|(meter, micros)| amounts.add(meter.into(), micros));
+        pairs
+            .into_iter()
+            .for_each(|(meter, micros)| amounts.add(meter.into(), micros));
         amounts
     }
 }
 
 impl fmt::Display for Amounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let all: Vec<String> = self.0.iter().map(|(meter, amount)| format!("{meter} {amount}")).collect();
+        let all: Vec<String> = self
+            .0
+            .iter()
+            .map(|(meter, amount)| format!("{meter} {amount}"))
+            .collect();
         f.write_str(&all.join(", "))
     }
 }
@@ -67,7 +80,9 @@ impl fmt::Display for Amounts {
 impl Amounts {
     /// Each meter with its millionths.
     pub fn iter(&self) -> impl Iterator<Item = (&str, i64)> {
-        self.0.iter().map(|(meter, amount)| (meter.as_str(), amount.micros()))
+        self.0
+            .iter()
+            .map(|(meter, amount)| (meter.as_str(), amount.micros()))
     }
 
     #[must_use]
@@ -97,12 +112,17 @@ impl Amounts {
 
     fn check_form(&self, field: &'static str) -> Result<(), Refusal> {
         let is_name = |name: &str| {
-            let is_plain = name.chars().all(|letter| letter.is_alphanumeric() || "_-.:/".contains(letter));
+            let is_plain = name
+                .chars()
+                .all(|letter| letter.is_alphanumeric() || "_-.:/".contains(letter));
             is_plain && (1..=NAME_CHARS_MAX).contains(&name.chars().count())
         };
         let message = if self.0.len() > METERS_MAX {
             format!("must have at most {METERS_MAX} meters (measured quantities, such as cost)")
-        } else if !self.iter().all(|(meter, _)| meter == PAID || is_name(meter)) {
+        } else if !self
+            .iter()
+            .all(|(meter, _)| meter == PAID || is_name(meter))
+        {
             format!("a meter name must have 1 to {NAME_CHARS_MAX} letters, digits or any of _-.:/")
         } else if self.iter().any(|(_, micros)| micros > UNITS_MAX * ONE) {
             format!("each amount must be at most {UNITS_MAX}")
@@ -154,10 +174,18 @@ mod tests {
     fn amounts_are_read_as_programs_compute_them() {
         let read = |text| serde_json::from_str::<Amounts>(text).map(|amounts| amounts.to_string());
         let text = r#"{"a":1840,"b":"0.012","c":1.26e-05,"d":0.30000000000000004,"e":"1E-7","f":" 20.00"}"#;
-        assert_eq!(read(text).unwrap(), "a 1840, b 0.012, c 0.000013, d 0.3, e 0, f 20");
-        for text in
-            [r#"{"a":-1}"#, r#"{"a":null}"#, r#"{"a":"NaN"}"#, r#"{"a":true}"#, r#"{"a":"1,5"}"#, "[1]"]
-        {
+        assert_eq!(
+            read(text).unwrap(),
+            "a 1840, b 0.012, c 0.000013, d 0.3, e 0, f 20"
+        );
+        for text in [
+            r#"{"a":-1}"#,
+            r#"{"a":null}"#,
+            r#"{"a":"NaN"}"#,
+            r#"{"a":true}"#,
+            r#"{"a":"1,5"}"#,
+            "[1]",
+        ] {
             assert!(read(text).is_err(), "{text}");
         }
     }

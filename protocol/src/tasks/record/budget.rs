@@ -77,13 +77,21 @@ impl BudgetWaits {
             Some(RuleQuestion::Open(_, at)) => Some(at),
             _ => None,
         };
-        self.question.iter().map(|(_, at)| *at).chain(for_rule).chain(self.declined_at).min()
+        self.question
+            .iter()
+            .map(|(_, at)| *at)
+            .chain(for_rule)
+            .chain(self.declined_at)
+            .min()
     }
 }
 
 fn approval(id: String, prompt: String, to: Respondent, task: TaskId) -> Question {
-    let question =
-        Question { kind: QuestionKind::Approval, to: Some(to), ..Question::input(id, Some(prompt)) };
+    let question = Question {
+        kind: QuestionKind::Approval,
+        to: Some(to),
+        ..Question::input(id, Some(prompt))
+    };
     // The task shows it as a descendant's question, so that its own worker takes no notice.
     question.forwarded(task)
 }
@@ -92,7 +100,12 @@ fn approval(id: String, prompt: String, to: Respondent, task: TaskId) -> Questio
 #[must_use]
 pub fn rule_question(task: TaskId, asked_at: Timestamp) -> Question {
     let prompt = "This has reached the budget of a rule. Go on?".into();
-    approval(format!("rule-{}", asked_at.unix_ms()), prompt, Respondent::Owner, task)
+    approval(
+        format!("rule-{}", asked_at.unix_ms()),
+        prompt,
+        Respondent::Owner,
+        task,
+    )
 }
 
 fn invalid(field: &'static str, message: &str) -> Refusal {
@@ -103,8 +116,10 @@ impl Budget {
     /// Refuses a child's budget that would leave a meter of the budget above it without a limit. A limit on prices is
     /// never replaced.
     pub fn check_replaces(&self, above: &Self) -> Result<(), Refusal> {
-        let lacking =
-            above.amounts.iter().find(|(meter, _)| *meter != PAID && self.amounts.get(meter).is_none());
+        let lacking = above
+            .amounts
+            .iter()
+            .find(|(meter, _)| *meter != PAID && self.amounts.get(meter).is_none());
         lacking.map_or(Ok(()), |(meter, _)| {
             Err(invalid(
                 "budget",
@@ -119,24 +134,38 @@ impl Budget {
     /// The amounts with all grants and changes.
     #[must_use]
     pub fn total(&self, waits: &BudgetWaits) -> Amounts {
-        let (base, since) = waits.changed.as_ref().map_or((&self.amounts, 0), |(base, since)| (base, *since));
-        let granted =
-            |(meter, micros): (_, i64)| (meter, micros.saturating_mul((waits.grants - since).into()));
-        base.iter().chain(self.amounts.iter().map(granted)).collect()
+        let (base, since) = waits
+            .changed
+            .as_ref()
+            .map_or((&self.amounts, 0), |(base, since)| (base, *since));
+        let granted = |(meter, micros): (_, i64)| {
+            (meter, micros.saturating_mul((waits.grants - since).into()))
+        };
+        base.iter()
+            .chain(self.amounts.iter().map(granted))
+            .collect()
     }
 
     /// The totals after a change. Other meters were not added up, so they cannot get a limit later.
     pub fn changed(&self, waits: &BudgetWaits, change: &BudgetChange) -> Result<Amounts, Refusal> {
         let new = &change.budget;
         new.check_budget("budget")?;
-        if new.is_empty() || new.iter().any(|(meter, _)| self.amounts.get(meter).is_none()) {
+        if new.is_empty()
+            || new
+                .iter()
+                .any(|(meter, _)| self.amounts.get(meter).is_none())
+        {
             return Err(invalid(
                 "budget",
                 "must change an existing limit, and cannot add a new one. For example, you cannot add \
                  `cost` to a budget that limits only `tokens`",
             ));
         }
-        Ok(self.total(waits).iter().map(|(meter, old)| (meter, new.get(meter).unwrap_or(old))).collect())
+        Ok(self
+            .total(waits)
+            .iter()
+            .map(|(meter, old)| (meter, new.get(meter).unwrap_or(old)))
+            .collect())
     }
 
     /// Whether no further step may begin. A limit on prices stops only new tasks that have one.
@@ -152,12 +181,21 @@ impl Budget {
     pub fn question(&self, root: TaskId, waits: &BudgetWaits) -> Option<Question> {
         let total = self.total(waits);
         let after_yes: Amounts = total.iter().chain(self.amounts.iter()).collect();
-        let fits = |most: &Amounts| after_yes.iter().all(|(meter, total)| Some(total) <= most.get(meter));
-        let to =
-            if self.user_max.as_ref().is_some_and(fits) { Respondent::Client } else { Respondent::Owner };
+        let fits = |most: &Amounts| {
+            after_yes
+                .iter()
+                .all(|(meter, total)| Some(total) <= most.get(meter))
+        };
+        let to = if self.user_max.as_ref().is_some_and(fits) {
+            Respondent::Client
+        } else {
+            Respondent::Owner
+        };
         let prompt = format!("This has reached its budget ({total}). Go on?");
         // For a page that words the question itself.
-        let extra = Some(Json::of(&json!({ "budget": { "total": total, "more": self.amounts } })));
+        let extra = Some(Json::of(
+            &json!({ "budget": { "total": total, "more": self.amounts } }),
+        ));
         let question = approval(format!("budget-{}", waits.grants + 1), prompt, to, root);
         (self.if_spent == IfSpent::Ask).then_some(Question { extra, ..question })
     }
@@ -166,7 +204,9 @@ impl Budget {
 /// The error of a task whose question got no yes.
 #[must_use]
 pub fn declined() -> Json {
-    Json::of(&json!({ "type": BUDGET_SPENT, "message": "the budget is spent, and no increase was approved" }))
+    Json::of(
+        &json!({ "type": BUDGET_SPENT, "message": "the budget is spent, and no increase was approved" }),
+    )
 }
 
 /// The question that one task has asked for an allowance. It counts while the limit is the same.
@@ -190,28 +230,52 @@ mod tests {
     use super::*;
 
     fn requested(fields: &str) -> Result<Option<Budget>, Refusal> {
-        Budget::requested(&serde_json::from_str(&format!(r#"{{"capability":"a",{fields}}}"#)).unwrap())
+        Budget::requested(
+            &serde_json::from_str(&format!(r#"{{"capability":"a",{fields}}}"#)).unwrap(),
+        )
     }
 
     #[test]
     fn the_end_user_is_asked_only_while_a_yes_stays_within_their_ceiling() {
-        let budget = requested(r#""budget":{"cost":0.5},"if_spent":"ask","user_budget_max":{"cost":1.5}"#);
+        let budget =
+            requested(r#""budget":{"cost":0.5},"if_spent":"ask","user_budget_max":{"cost":1.5}"#);
         let budget = budget.unwrap().unwrap();
         let asked = [0, 1, 2].map(|grants| {
-            let waits = BudgetWaits { grants, ..BudgetWaits::default() };
-            budget.question(TaskId::from_bytes([1; 16]), &waits).unwrap().to.unwrap()
+            let waits = BudgetWaits {
+                grants,
+                ..BudgetWaits::default()
+            };
+            budget
+                .question(TaskId::from_bytes([1; 16]), &waits)
+                .unwrap()
+                .to
+                .unwrap()
         });
-        assert_eq!(asked, [Respondent::Client, Respondent::Client, Respondent::Owner]);
+        assert_eq!(
+            asked,
+            [Respondent::Client, Respondent::Client, Respondent::Owner]
+        );
     }
 
     #[test]
     fn a_change_keeps_the_other_meters_and_a_later_yes_adds_the_first_amounts() {
-        let budget = requested(r#""budget":{"cost":1,"tokens":10}"#).unwrap().unwrap();
-        let waits = BudgetWaits { grants: 1, ..BudgetWaits::default() };
+        let budget = requested(r#""budget":{"cost":1,"tokens":10}"#)
+            .unwrap()
+            .unwrap();
+        let waits = BudgetWaits {
+            grants: 1,
+            ..BudgetWaits::default()
+        };
         let changed = |text| budget.changed(&waits, &serde_json::from_str(text).unwrap());
-        assert!(changed(r#"{"budget":{"images":5}}"#).is_err() && changed(r#"{"budget":{}}"#).is_err());
+        assert!(
+            changed(r#"{"budget":{"images":5}}"#).is_err() && changed(r#"{"budget":{}}"#).is_err()
+        );
         let changed = Some((changed(r#"{"budget":{"cost":5}}"#).unwrap(), 2));
-        let waits = BudgetWaits { grants: 3, changed, ..BudgetWaits::default() };
+        let waits = BudgetWaits {
+            grants: 3,
+            changed,
+            ..BudgetWaits::default()
+        };
         assert_eq!(budget.total(&waits).to_string(), "cost 6, tokens 30");
     }
 

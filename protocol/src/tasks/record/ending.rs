@@ -19,13 +19,19 @@ impl Ending {
     /// Completed with a result.
     #[must_use]
     pub fn completed(result: Json) -> Self {
-        Self { status: TaskStatus::Completed, document: result }
+        Self {
+            status: TaskStatus::Completed,
+            document: result,
+        }
     }
 
     /// Failed, with `{"type", …}`.
     #[must_use]
     pub fn failed(error: Json) -> Self {
-        Self { status: TaskStatus::Failed, document: error }
+        Self {
+            status: TaskStatus::Failed,
+            document: error,
+        }
     }
 
     /// Cancelled by the client, perhaps with a reason.
@@ -35,7 +41,10 @@ impl Ending {
             Some(reason) => Json::of(&serde_json::json!({"type": "cancelled", "message": reason})),
             None => Json::of(&serde_json::json!({"type": "cancelled"})),
         };
-        Self { status: TaskStatus::Cancelled, document }
+        Self {
+            status: TaskStatus::Cancelled,
+            document,
+        }
     }
 
     /// `None` while the task is active.
@@ -46,15 +55,25 @@ impl Ending {
             TaskStatus::Failed | TaskStatus::Cancelled => task.error.clone(),
             TaskStatus::Pending | TaskStatus::InProgress => return None,
         };
-        Some(Self { status: task.status, document: document.unwrap_or_else(Json::null) })
+        Some(Self {
+            status: task.status,
+            document: document.unwrap_or_else(Json::null),
+        })
     }
 
     /// Refuses a result that is over its limit, and shortens an error to the limit for errors.
     pub fn within(self, limits: &Limits) -> Result<Self, Refusal> {
         if self.status != TaskStatus::Completed {
-            return Ok(Self { document: fit_error(self.document, limits.task_error_bytes_max), ..self });
+            return Ok(Self {
+                document: fit_error(self.document, limits.task_error_bytes_max),
+                ..self
+            });
         }
-        check_document(&self.document, "output", limit!(limits, task_document_bytes_max))?;
+        check_document(
+            &self.document,
+            "output",
+            limit!(limits, task_document_bytes_max),
+        )?;
         Ok(self)
     }
 

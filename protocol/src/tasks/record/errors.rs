@@ -28,7 +28,9 @@ pub fn cause_of(error: &Json) -> Json {
     struct Details {
         last_error: Json,
     }
-    error.parse().map_or_else(|_| error.clone(), |Error { details }| details.last_error)
+    error
+        .parse()
+        .map_or_else(|_| error.clone(), |Error { details }| details.last_error)
 }
 
 #[must_use]

@@ -25,6 +25,9 @@ impl LastWorker {
     /// The same worker, for a new task that follows the one which it ran.
     #[must_use]
     pub fn inherited(&self) -> Box<Self> {
-        Box::new(Self { attempt: 0, ..self.clone() })
+        Box::new(Self {
+            attempt: 0,
+            ..self.clone()
+        })
     }
 }

@@ -31,5 +31,9 @@ pub fn check_note(content: &str, limits: &Limits) -> Result<(), Refusal> {
     if !content.trim().is_empty() && content.chars().count() <= limits.note_chars_max {
         return Ok(());
     }
-    Err(limit!(limits, note_chars_max).missed_by(ErrorCode::InvalidContent, "content", "characters"))
+    Err(limit!(limits, note_chars_max).missed_by(
+        ErrorCode::InvalidContent,
+        "content",
+        "characters",
+    ))
 }

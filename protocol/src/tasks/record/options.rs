@@ -26,7 +26,15 @@ impl QueueRecord {
         owner: Option<UserId>,
         now: Timestamp,
     ) -> Result<Option<Box<Self>>, Refusal> {
-        let TaskRequest { delay_ms, deadline_ms, tries_max, lease_ms, quiet_ms, review_ms, .. } = *request;
+        let TaskRequest {
+            delay_ms,
+            deadline_ms,
+            tries_max,
+            lease_ms,
+            quiet_ms,
+            review_ms,
+            ..
+        } = *request;
         let is_named = request.provider_agent_id.is_some();
         let priority = match request.priority.as_ref().map(word).as_deref() {
             Some("urgent") => Priority::Urgent,
@@ -34,15 +42,31 @@ impl QueueRecord {
             None | Some("normal") => Priority::Normal,
             // Clients that name a provider may use this field for their own purposes.
             Some(_) if is_named => Priority::Normal,
-            Some(_) => return Err(misfit("priority", "must be \"urgent\", \"normal\" or \"idle\"")),
+            Some(_) => {
+                return Err(misfit(
+                    "priority",
+                    "must be \"urgent\", \"normal\" or \"idle\"",
+                ));
+            }
         };
-        let numbers = [delay_ms, deadline_ms, tries_max, lease_ms, quiet_ms, review_ms];
+        let numbers = [
+            delay_ms,
+            deadline_ms,
+            tries_max,
+            lease_ms,
+            quiet_ms,
+            review_ms,
+        ];
         let budget = Budget::requested(request)?;
         let charges = request.up_to.map(|_| Charges::default());
         let wakes_parent = request.stream == Some(true) && request.parent_task_id.is_some();
         let has_terms =
             budget.is_some() || charges.is_some() || request.agreement_id.is_some() || wakes_parent;
-        if is_named && priority == Priority::Normal && !has_terms && numbers.iter().all(Option::is_none) {
+        if is_named
+            && priority == Priority::Normal
+            && !has_terms
+            && numbers.iter().all(Option::is_none)
+        {
             return Ok(None);
         }
         let delay_ms = within("delay_ms", delay_ms, DELAY_MS)?.unwrap_or(0);
@@ -53,11 +77,15 @@ impl QueueRecord {
             deadline_at: deadline_ms
                 .or((!is_named).then_some(delay_ms + DEADLINE_MS_DEFAULT))
                 .map(|ms| now.plus_ms(ms)),
-            tries_max: within("tries_max", tries_max, 1..=20)?.map_or(usual.tries_max, |tries| tries as u32),
+            tries_max: within("tries_max", tries_max, 1..=20)?
+                .map_or(usual.tries_max, |tries| tries as u32),
             lease_ms: within("lease_ms", lease_ms, LEASE_MS)?,
             quiet_ms: within("quiet_ms", quiet_ms, 10_000..=DAY_MS)?.unwrap_or(usual.quiet_ms),
             review_ms: within("review_ms", review_ms, DELAY_MS)?.unwrap_or(0),
-            given: Some(Given { tries: tries_max.is_some(), deadline: deadline_ms.is_some() }),
+            given: Some(Given {
+                tries: tries_max.is_some(),
+                deadline: deadline_ms.is_some(),
+            }),
         };
         let (audience, agents, min_reputation) = match request.provider_agent_id {
             Some(provider) => (QueueAudience::Provider(provider), None, None),
@@ -71,7 +99,14 @@ impl QueueRecord {
             return Err(misfit("min_reputation", "must be a number from 0 to 5"));
         }
         let mut record = Self::new(
-            Terms { audience, agents, min_reputation, priority, policy, budget },
+            Terms {
+                audience,
+                agents,
+                min_reputation,
+                priority,
+                policy,
+                budget,
+            },
             now.plus_ms(delay_ms),
         );
         (record.agreement, record.charges, record.wakes_parent) =
@@ -101,14 +136,22 @@ impl QueueAudience {
 
 impl Budget {
     pub fn requested(request: &TaskRequest) -> Result<Option<Self>, Refusal> {
-        let (if_spent, user_max) = (request.if_spent.unwrap_or_default(), request.user_budget_max.clone());
+        let (if_spent, user_max) = (
+            request.if_spent.unwrap_or_default(),
+            request.user_budget_max.clone(),
+        );
         let Some(amounts) = request.budget.clone() else {
             let is_plain = request.if_spent.is_none() && user_max.is_none();
-            return is_plain.then_some(None).ok_or_else(|| misfit("budget", "is missing"));
+            return is_plain
+                .then_some(None)
+                .ok_or_else(|| misfit("budget", "is missing"));
         };
         amounts.check_budget("budget")?;
         if amounts.is_empty() || amounts.iter().any(|(_, micros)| micros == 0) {
-            return Err(misfit("budget", "must contain amounts above 0, such as {\"cost\": \"0.50\"}"));
+            return Err(misfit(
+                "budget",
+                "must contain amounts above 0, such as {\"cost\": \"0.50\"}",
+            ));
         }
         if amounts
             .get(PAID)
@@ -125,23 +168,40 @@ impl Budget {
         if let Some(most) = &user_max {
             most.check_budget("user_budget_max")?;
             if if_spent != IfSpent::Ask {
-                return Err(misfit("user_budget_max", "is allowed only when `if_spent` is \"ask\""));
+                return Err(misfit(
+                    "user_budget_max",
+                    "is allowed only when `if_spent` is \"ask\"",
+                ));
             }
             if amounts.iter().any(|(meter, _)| most.get(meter).is_none()) {
-                return Err(misfit("user_budget_max", "must have an amount for every meter in `budget`"));
+                return Err(misfit(
+                    "user_budget_max",
+                    "must have an amount for every meter in `budget`",
+                ));
             }
         }
-        Ok(Some(Self { amounts, if_spent, user_max }))
+        Ok(Some(Self {
+            amounts,
+            if_spent,
+            user_max,
+        }))
     }
 }
 
 fn read_agents(value: &Json) -> Result<Vec<AgentId>, Refusal> {
-    let agents = value.parse::<Vec<AgentId>>().ok().filter(|agents| (1..=AGENTS_MAX).contains(&agents.len()));
+    let agents = value
+        .parse::<Vec<AgentId>>()
+        .ok()
+        .filter(|agents| (1..=AGENTS_MAX).contains(&agents.len()));
     agents.ok_or_else(|| misfit("agents", format!("must have 1 to {AGENTS_MAX} agent ids")))
 }
 
 fn word(value: &Json) -> String {
-    value.parse::<String>().unwrap_or_default().trim().to_lowercase()
+    value
+        .parse::<String>()
+        .unwrap_or_default()
+        .trim()
+        .to_lowercase()
 }
 
 pub(crate) fn misfit(field: &'static str, message: impl Into<String>) -> Refusal {
@@ -156,5 +216,12 @@ pub(crate) fn within(
     if value.is_none_or(|number| range.contains(&number)) {
         return Ok(value);
     }
-    Err(misfit(field, format!("must be a whole number from {} to {}", range.start(), range.end())))
+    Err(misfit(
+        field,
+        format!(
+            "must be a whole number from {} to {}",
+            range.start(),
+            range.end()
+        ),
+    ))
 }

@@ -52,7 +52,9 @@ impl Payment {
         fee_bps: u16,
         is_held: bool,
     ) -> Result<Self, Refusal> {
-        let Some(price) = price else { return Ok(Self::default()) };
+        let Some(price) = price else {
+            return Ok(Self::default());
+        };
         if let Some(max) = price_max.filter(|max| price > *max) {
             let refusal = Refusal::field(
                 ErrorCode::InvalidAmount,
@@ -64,9 +66,18 @@ impl Payment {
         // A zero price needs no hold.
         let is_held = is_held && price > Amount::ZERO;
         let fee = i128::from(price.micros()) * i128::from(fee_bps) / BPS;
-        let fee = i64::try_from(fee).ok().and_then(Amount::from_micros).unwrap_or(price).min(price);
+        let fee = i64::try_from(fee)
+            .ok()
+            .and_then(Amount::from_micros)
+            .unwrap_or(price)
+            .min(price);
         let escrow = if is_held { Escrow::Held } else { Escrow::None };
-        Ok(Self { price: Some(price), fee, escrow, ..Self::default() })
+        Ok(Self {
+            price: Some(price),
+            fee,
+            escrow,
+            ..Self::default()
+        })
     }
 
     #[must_use]
@@ -79,7 +90,10 @@ impl Payment {
     pub fn fee_of(&self, part: Amount) -> Amount {
         let price = self.price.unwrap_or_default().micros().max(1);
         let fee = i128::from(self.fee.micros()) * i128::from(part.micros()) / i128::from(price);
-        i64::try_from(fee).ok().and_then(Amount::from_micros).unwrap_or(self.fee)
+        i64::try_from(fee)
+            .ok()
+            .and_then(Amount::from_micros)
+            .unwrap_or(self.fee)
     }
 
     /// The provider's payout; `None` unless the escrow was released.
@@ -92,7 +106,11 @@ impl Payment {
     /// The payment of a task that failed at creation: anything held is refunded.
     #[must_use]
     pub fn given_back(self) -> Self {
-        let escrow = if self.escrow == Escrow::Held { Escrow::Refunded } else { self.escrow };
+        let escrow = if self.escrow == Escrow::Held {
+            Escrow::Refunded
+        } else {
+            self.escrow
+        };
         Self { escrow, ..self }
     }
 }

@@ -26,7 +26,11 @@ impl PostChain {
     /// The chain of a turn that is posted by a task under this budget.
     #[must_use]
     pub const fn new(origin: TaskId, budget: Amounts) -> Self {
-        Self { origin, budget, length: 1 }
+        Self {
+            origin,
+            budget,
+            length: 1,
+        }
     }
 
     /// The key by which the store finds all turns of the chain.
@@ -43,7 +47,12 @@ impl PostChain {
 
     /// The chain for a further turn. `used` is what all turns of the chain have used with their descendants.
     pub fn extended(self, used: &Amounts) -> Result<Self, Refusal> {
-        if self.is_long() && self.budget.iter().any(|(meter, max)| used.get(meter) >= Some(max)) {
+        if self.is_long()
+            && self
+                .budget
+                .iter()
+                .any(|(meter, max)| used.get(meter) >= Some(max))
+        {
             let message = format!(
                 "cannot post another turn, because the budget ({}) is spent. All posted turns share the \
                  original task's budget. To allow more turns, give the original task a larger budget",
@@ -51,6 +60,9 @@ impl PostChain {
             );
             return Err(Refusal::saying(ErrorCode::BudgetSpent, message));
         }
-        Ok(Self { length: self.length.saturating_add(1), ..self })
+        Ok(Self {
+            length: self.length.saturating_add(1),
+            ..self
+        })
     }
 }

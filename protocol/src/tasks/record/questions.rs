@@ -52,7 +52,11 @@ impl Authority {
     #[must_use]
     pub fn may_answer(&self, question: &Question) -> bool {
         let has_role = question.task_id.is_none() || self.forwarded.contains(&question.id);
-        question.admits(if has_role { self.respondent } else { Respondent::Client })
+        question.admits(if has_role {
+            self.respondent
+        } else {
+            Respondent::Client
+        })
     }
 }
 
@@ -74,7 +78,11 @@ pub struct Question {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub schema: Option<Json>,
     /// The answer to use if the question expires. Without a default, expiry fails the task.
-    #[serde(default, deserialize_with = "given", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "given",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub default: Option<Json>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<Respondent>,
@@ -141,7 +149,11 @@ impl Question {
     /// The question as the root of `task` shows it.
     #[must_use]
     pub fn forwarded(&self, task: TaskId) -> Self {
-        Self { id: forwarded_id(task, &self.id), task_id: Some(task), ..self.clone() }
+        Self {
+            id: forwarded_id(task, &self.id),
+            task_id: Some(task),
+            ..self.clone()
+        }
     }
 }
 
@@ -193,7 +205,11 @@ pub fn check_questions(questions: &mut [Question], limits: &Limits) -> Result<()
                 "is missing. Set the `call` field to the id of the tool call that the client should run",
             );
         }
-        if question.default.as_ref().is_some_and(|default| !question.takes(default)) {
+        if question
+            .default
+            .as_ref()
+            .is_some_and(|default| !question.takes(default))
+        {
             return invalid("default", "must be true or false for an approval");
         }
     }
@@ -234,10 +250,16 @@ impl Answer {
 
     #[must_use]
     pub fn part(&self, by: AnsweredBy) -> Part {
-        let part = Part::new(PartKind::Answer).with("question", &self.question).with("by", &by);
+        let part = Part::new(PartKind::Answer)
+            .with("question", &self.question)
+            .with("by", &by);
         let reason = self.reason.as_ref().map(Json::of);
-        let optional =
-            [("value", &self.value), ("error", &self.error), ("reason", &reason), ("extra", &self.extra)];
+        let optional = [
+            ("value", &self.value),
+            ("error", &self.error),
+            ("reason", &reason),
+            ("extra", &self.extra),
+        ];
         let given = optional.into_iter().filter(|(_, value)| value.is_some());
         given.fold(part, |part, (name, value)| part.with(name, value))
     }
@@ -250,10 +272,12 @@ pub fn fingerprint(document: &Json) -> u64 {
     /// A tree takes many times the memory of its text, so larger documents are compared as they were sent.
     const NORMALISED_BYTES_MAX: usize = 256 * 1024;
     let small = Some(document).filter(|document| document.as_bytes().len() <= NORMALISED_BYTES_MAX);
-    let normal = small.and_then(|document| document.parse::<Value>().ok()).map(|mut tree| {
-        tree.sort_all_objects();
-        Json::of(&tree)
-    });
+    let normal = small
+        .and_then(|document| document.parse::<Value>().ok())
+        .map(|mut tree| {
+            tree.sort_all_objects();
+            Json::of(&tree)
+        });
     let hash = crate::base::idempotency::hash(&[normal.as_ref().unwrap_or(document).as_bytes()]);
     u64::from_be_bytes(hash.first_chunk().copied().unwrap_or_default()) >> 1
 }
@@ -274,19 +298,29 @@ pub struct AnswersRequest {
 impl AnswersRequest {
     #[must_use]
     pub const fn new(answers: Vec<Answer>) -> Self {
-        Self { answers, options: None, is_forwarded: false }
+        Self {
+            answers,
+            options: None,
+            is_forwarded: false,
+        }
     }
 
     pub fn check(&mut self, limits: &Limits) -> Result<(), Refusal> {
         if !(1..=limits.questions_per_task_max()).contains(&self.answers.len()) {
             let message = format!("must have 1 to {} items", limits.questions_per_task_max());
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "answers", message));
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "answers",
+                message,
+            ));
         }
         let limit = limit!(limits, task_document_bytes_max);
         let mut questions = HashSet::new();
         for (place, answer) in self.answers.iter_mut().enumerate() {
             let invalid = |field, message| Err(invalid_item("answers", place, field, message));
-            answer.value.take_if(|value| answer.error.is_some() && *value == Json::null());
+            answer
+                .value
+                .take_if(|value| answer.error.is_some() && *value == Json::null());
             if answer.value.is_some() == answer.error.is_some() {
                 return invalid("value", "specify exactly one of `value` and `error`");
             }
@@ -297,20 +331,42 @@ impl AnswersRequest {
                  id",
                 );
             }
-            if answer.extra.as_ref().is_some_and(|extra| !extra.as_bytes().starts_with(b"{")) {
+            if answer
+                .extra
+                .as_ref()
+                .is_some_and(|extra| !extra.as_bytes().starts_with(b"{"))
+            {
                 return invalid("extra", "must be an object");
             }
-            check_document(&Json::of(&answer.part(AnsweredBy::Client)), "answers", limit)?;
+            check_document(
+                &Json::of(&answer.part(AnsweredBy::Client)),
+                "answers",
+                limit,
+            )?;
         }
-        self.options.iter().try_for_each(|options| check_document(options, "options", limit))
+        self.options
+            .iter()
+            .try_for_each(|options| check_document(options, "options", limit))
     }
 
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let documents = self.answers.iter().flat_map(|answer| [&answer.value, &answer.error, &answer.extra]);
-        let of_documents =
-            documents.chain([&self.options]).flatten().map(|document| document.as_bytes().len());
-        of_documents.chain(self.answers.iter().flat_map(|answer| &answer.reason).map(String::len)).sum()
+        let documents = self
+            .answers
+            .iter()
+            .flat_map(|answer| [&answer.value, &answer.error, &answer.extra]);
+        let of_documents = documents
+            .chain([&self.options])
+            .flatten()
+            .map(|document| document.as_bytes().len());
+        of_documents
+            .chain(
+                self.answers
+                    .iter()
+                    .flat_map(|answer| &answer.reason)
+                    .map(String::len),
+            )
+            .sum()
     }
 }
 

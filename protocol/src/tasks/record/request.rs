@@ -125,7 +125,11 @@ impl TaskRequest {
     /// Addresses the request to the audience of an earlier task, unless the request has an audience of its own.
     pub fn address_like(&mut self, earlier: Task) {
         self.capability = earlier.capability;
-        match earlier.queue.map(|record| record.terms).filter(|terms| !terms.policy.is_named) {
+        match earlier
+            .queue
+            .map(|record| record.terms)
+            .filter(|terms| !terms.policy.is_named)
+        {
             None => self.provider_agent_id = Some(earlier.provider),
             Some(terms) if self.audience.is_none() => {
                 self.audience = Some(Json::of(&terms.audience.shown()));
@@ -138,12 +142,18 @@ impl TaskRequest {
 
     #[must_use]
     pub fn limits_prices(&self) -> bool {
-        self.budget.as_ref().is_some_and(|budget| budget.get(PAID).is_some())
+        self.budget
+            .as_ref()
+            .is_some_and(|budget| budget.get(PAID).is_some())
     }
 
     pub fn check(&self, limits: &Limits) -> Result<(), Refusal> {
         if self.capability.is_empty() {
-            return Err(Refusal::field(ErrorCode::InvalidPayload, "capability", "is missing"));
+            return Err(Refusal::field(
+                ErrorCode::InvalidPayload,
+                "capability",
+                "is missing",
+            ));
         }
         crate::agents::agent::check_capabilities(std::slice::from_ref(&self.capability), limits)
             .map_err(|refusal| refusal.named("capability"))?;
@@ -156,7 +166,11 @@ impl TaskRequest {
             check_document(input, "input", limit!(limits, task_document_bytes_max))?;
         }
         if let Some(metadata) = &self.metadata {
-            check_document(metadata, "metadata", limit!(limits, task_metadata_bytes_max))?;
+            check_document(
+                metadata,
+                "metadata",
+                limit!(limits, task_metadata_bytes_max),
+            )?;
         }
         if let Some(name) = &self.external_client {
             crate::agents::account::check_name(name, limits)

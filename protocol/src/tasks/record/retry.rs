@@ -19,11 +19,17 @@ impl QueueRecord {
     #[must_use]
     pub fn for_retry(&self, task: TaskId, created_at: Timestamp, now: Timestamp) -> Box<Self> {
         let mut terms = self.terms.clone();
-        terms.policy.deadline_at = terms.policy.deadline_at.map(|at| now.plus_ms(at.ms_since(created_at)));
+        terms.policy.deadline_at = terms
+            .policy
+            .deadline_at
+            .map(|at| now.plus_ms(at.ms_since(created_at)));
         // Every field is listed, so that the author of a new one has to decide whether it belongs to the work or to one run of it.
         Box::new(Self {
             terms,
-            links: Links { has_children: false, ..self.links.clone() },
+            links: Links {
+                has_children: false,
+                ..self.links.clone()
+            },
             options_by: self.options_by,
             is_instruction: self.is_instruction,
             has_forwarded_options: self.has_forwarded_options,
@@ -37,7 +43,12 @@ impl QueueRecord {
             trigger: self.trigger,
             charges: self.charges.map(|_| Charges::default()),
             wakes_parent: self.wakes_parent,
-            cleanup_of: self.cleanup_of.clone().map(|ended| Box::new(CleanupOf { next: None, ..*ended })),
+            cleanup_of: self.cleanup_of.clone().map(|ended| {
+                Box::new(CleanupOf {
+                    next: None,
+                    ..*ended
+                })
+            }),
             has_cleanups: false,
             named_worker: None,
             restored_at: None,
@@ -64,18 +75,26 @@ impl QueueRecord {
         self.retry_of = Some(old.id);
         self.keep_paid_limit(old);
         self.has_cleanups = keeps_records && old.has_cleanups();
-        self.named_worker = earlier.and_then(Self::last_worker).map(LastWorker::inherited);
-        self.recorded = keeps_records.then(|| Recorded { version: earlier.and_then(Self::version) });
-        self.waits.answering_messages =
-            earlier.map(|record| record.waits.answering_messages.clone()).unwrap_or_default();
+        self.named_worker = earlier
+            .and_then(Self::last_worker)
+            .map(LastWorker::inherited);
+        self.recorded = keeps_records.then(|| Recorded {
+            version: earlier.and_then(Self::version),
+        });
+        self.waits.answering_messages = earlier
+            .map(|record| record.waits.answering_messages.clone())
+            .unwrap_or_default();
         let (whole, partly) = match (has_from, keeps_records) {
             (true, false) => (0, 0),
             (true, true) => (0, 1 + old.predecessors().count()),
-            (false, _) => {
-                earlier.map_or((1, 0), |record| (1 + record.continues.len(), record.continues_in_part.len()))
-            }
+            (false, _) => earlier.map_or((1, 0), |record| {
+                (1 + record.continues.len(), record.continues_in_part.len())
+            }),
         };
-        let mut all = [old.id].into_iter().chain(old.earlier_tasks()).take(Self::PREDECESSORS_MAX);
+        let mut all = [old.id]
+            .into_iter()
+            .chain(old.earlier_tasks())
+            .take(Self::PREDECESSORS_MAX);
         self.continues = all.by_ref().take(whole).collect();
         self.continues_in_part = all.by_ref().take(partly).collect();
         self.replaces = all.collect();
@@ -84,12 +103,16 @@ impl QueueRecord {
     /// What `old` has paid counts for its retry too, so the retry also keeps the money that was granted to it. A continued
     /// child that asks for another limit gets that one.
     fn keep_paid_limit(&mut self, old: &Task) {
-        let Some((budget, limit)) = self.terms.budget.as_ref().zip(old.paid_limit()) else { return };
+        let Some((budget, limit)) = self.terms.budget.as_ref().zip(old.paid_limit()) else {
+            return;
+        };
         if old.budget().and_then(|(old, _)| old.amounts.get(PAID)) != budget.amounts.get(PAID) {
             return;
         }
-        let totals =
-            budget.amounts.iter().map(|(meter, max)| (meter, if meter == PAID { limit } else { max }));
+        let totals = budget
+            .amounts
+            .iter()
+            .map(|(meter, max)| (meter, if meter == PAID { limit } else { max }));
         self.waits.budget.changed = Some((totals.collect(), 0));
     }
 }

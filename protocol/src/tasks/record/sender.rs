@@ -9,13 +9,20 @@ impl SenderTerms {
     /// These terms without the claims, which must not stay in a record when its conversation is deleted.
     #[must_use]
     pub fn limits(&self) -> Box<Self> {
-        Box::new(Self { claims: None, ..self.clone() })
+        Box::new(Self {
+            claims: None,
+            ..self.clone()
+        })
     }
 
     /// Applies these terms to a turn that was derived from another. The turn keeps the limits that they do not replace.
     pub fn apply_to(&self, turn: &mut Task) {
         // Without a recorded source, the claims show whose the options are, so the source is recorded before they change.
-        let options_by = if turn.has_end_users_options() { Respondent::Client } else { Respondent::Owner };
+        let options_by = if turn.has_end_users_options() {
+            Respondent::Client
+        } else {
+            Respondent::Owner
+        };
         if let Some(tags) = &self.tags {
             turn.set_tags(turn.backend_tags(), tags);
         }
@@ -35,7 +42,13 @@ impl Task {
         let is_of_end_user = self.claims.is_some()
             || record.is_some_and(|record| record.options_by == Some(Respondent::Client));
         let inherited = record.and_then(|record| record.backend_tags.clone());
-        inherited.unwrap_or_else(|| if is_of_end_user { Tags::default() } else { self.tags.clone() })
+        inherited.unwrap_or_else(|| {
+            if is_of_end_user {
+                Tags::default()
+            } else {
+                self.tags.clone()
+            }
+        })
     }
 
     fn set_tags(&mut self, of_backend: Tags, of_user: &Tags) {
@@ -53,7 +66,11 @@ impl Task {
         } else {
             self.tags = replaced.backend_tags().with(&own);
         }
-        if let Some(record) = self.queue.as_mut().filter(|record| record.terms.budget.is_none()) {
+        if let Some(record) = self
+            .queue
+            .as_mut()
+            .filter(|record| record.terms.budget.is_none())
+        {
             record.terms.budget = replaced.budget().map(|(budget, _)| budget.clone());
         }
     }

@@ -37,7 +37,10 @@ impl TaskStatus {
             (Self::Pending | Self::InProgress, Fail) => Ok(Self::Failed),
             (Self::Pending | Self::InProgress, Cancel) => Ok(Self::Cancelled),
             (Self::Pending, Reassign) => Ok(Self::Pending),
-            _ => Err(Refusal::wrong_status(ErrorCode::TaskNotActive, self.as_str())),
+            _ => Err(Refusal::wrong_status(
+                ErrorCode::TaskNotActive,
+                self.as_str(),
+            )),
         }
     }
 

@@ -40,8 +40,8 @@ impl<'de> Deserialize<'de> for Tags {
         let mut tags = Self::default();
         for (name, value) in BTreeMap::<String, Json>::deserialize(deserializer)? {
             // Also `null`, as from a variable that was not set: a task would escape its rules, and a filter match all.
-            let text =
-                text_of(&value).ok_or_else(|| D::Error::custom("expected each value to be a string"))?;
+            let text = text_of(&value)
+                .ok_or_else(|| D::Error::custom("expected each value to be a string"))?;
             tags.0.insert(name, text);
         }
         Ok(tags)
@@ -69,7 +69,8 @@ fn invalid(field: &'static str, message: impl Into<String>) -> Refusal {
 }
 
 pub fn check_name(name: &str, field: &'static str) -> Result<(), Refusal> {
-    let is_plain = !name.contains(|letter: char| letter.is_control() || letter == '=') && name == name.trim();
+    let is_plain =
+        !name.contains(|letter: char| letter.is_control() || letter == '=') && name == name.trim();
     if is_plain && (1..=NAME_CHARS_MAX).contains(&name.chars().count()) {
         return Ok(());
     }
@@ -86,14 +87,20 @@ pub fn check_value(value: &str, field: &'static str) -> Result<(), Refusal> {
     }
     Err(invalid(
         field,
-        format!("a tag value must have at most {VALUE_CHARS_MAX} characters, and must not contain U+0000"),
+        format!(
+            "a tag value must have at most {VALUE_CHARS_MAX} characters, and must not contain U+0000"
+        ),
     ))
 }
 
 /// A value as [`super::Task::tag`] gives it.
 #[must_use]
 pub fn comparable<'a>(name: &str, value: &'a str) -> Cow<'a, str> {
-    if name == CAPABILITY { normalized(value).into() } else { value.into() }
+    if name == CAPABILITY {
+        normalized(value).into()
+    } else {
+        value.into()
+    }
 }
 
 /// The key by which the store finds the tasks with a tag.
@@ -105,31 +112,46 @@ pub fn tag_id(name: &str, value: &str) -> [u8; 16] {
 /// The keys by which the store finds a task with this error.
 #[must_use]
 pub fn error_tag_ids(error: &Json) -> BTreeSet<[u8; 16]> {
-    let types = [error_type(error), error_type(&cause_of(error))].into_iter().flatten();
+    let types = [error_type(error), error_type(&cause_of(error))]
+        .into_iter()
+        .flatten();
     let step = failed_step(error).map(|name| tag_id(FAILED_STEP, &name));
-    types.map(|name| tag_id(ERROR_TYPE, &name)).chain(step).collect()
+    types
+        .map(|name| tag_id(ERROR_TYPE, &name))
+        .chain(step)
+        .collect()
 }
 
 /// A value in a typed list, without its quotes. `None` if it may contain a further tag, as in `acme plan=pro`, or if
 /// the list was split within its quotes.
 fn listed_value(text: &str) -> Option<&str> {
     for quote in ['"', '\''] {
-        let inside = text.strip_prefix(quote).and_then(|rest| rest.strip_suffix(quote));
+        let inside = text
+            .strip_prefix(quote)
+            .and_then(|rest| rest.strip_suffix(quote));
         if inside.is_some_and(|inside| !inside.contains(quote)) {
             return inside;
         }
     }
     let is_separator = |letter: char| letter.is_whitespace() || matches!(letter, ';' | '&');
-    let has_further_tag = text.split_once('=').is_some_and(|(before, _)| before.contains(is_separator));
-    let is_cut = text.strip_prefix('"').is_some_and(|rest| !rest.contains('"'));
+    let has_further_tag = text
+        .split_once('=')
+        .is_some_and(|(before, _)| before.contains(is_separator));
+    let is_cut = text
+        .strip_prefix('"')
+        .is_some_and(|rest| !rest.contains('"'));
     (!has_further_tag && !is_cut).then_some(text)
 }
 
 impl Tags {
     /// Reads a JSON object, or `name=value` with commas between several.
     pub fn parse(text: &str, field: &'static str) -> Result<Self, Refusal> {
-        let misfit =
-            || invalid(field, "must be comma-separated name=value pairs, or a JSON object of strings");
+        let misfit = || {
+            invalid(
+                field,
+                "must be comma-separated name=value pairs, or a JSON object of strings",
+            )
+        };
         let text = without_mark(text).trim();
         if text.starts_with('{') {
             return serde_json::from_str(text).map_err(|_| misfit());
@@ -168,19 +190,30 @@ impl Tags {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
+        self.0
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
     /// Checks the tags that a filter or a rule looks for, which may be implied ones.
     pub fn check_wanted(&self, field: &'static str) -> Result<(), Refusal> {
-        if self.0.get(CONVERSATION).is_some_and(|id| id.parse::<ConversationId>().is_err()) {
+        if self
+            .0
+            .get(CONVERSATION)
+            .is_some_and(|id| id.parse::<ConversationId>().is_err())
+        {
             return Err(invalid(
                 field,
                 "must identify a conversation by its id, not by its name. Every turn has this id in \
                  its `conversation_id` field",
             ));
         }
-        if self.iter().filter(|(name, _)| !IMPLIED.contains(name)).count() > TAGS_MAX {
+        if self
+            .iter()
+            .filter(|(name, _)| !IMPLIED.contains(name))
+            .count()
+            > TAGS_MAX
+        {
             return Err(invalid(
                 field,
                 format!(
@@ -188,7 +221,8 @@ impl Tags {
                 ),
             ));
         }
-        self.iter().try_for_each(|(name, value)| check_name(name, field).and(check_value(value, field)))
+        self.iter()
+            .try_for_each(|(name, value)| check_name(name, field).and(check_value(value, field)))
     }
 
     /// Checks the tags that a task is to get.
@@ -211,10 +245,15 @@ impl Tags {
 
     /// A child's tags together with its parent's. A child that changed one would escape the rules for its tree.
     pub fn inheriting(self, parent: &Self) -> Result<Self, Refusal> {
-        match parent.iter().find(|(name, value)| self.0.get(*name).is_some_and(|own| own != value)) {
+        match parent
+            .iter()
+            .find(|(name, value)| self.0.get(*name).is_some_and(|own| own != value))
+        {
             Some((name, _)) => Err(invalid(
                 "tags",
-                format!("cannot change `{name}`, because that tag is inherited from the parent task"),
+                format!(
+                    "cannot change `{name}`, because that tag is inherited from the parent task"
+                ),
             )),
             None => Ok(self.with(parent)),
         }
@@ -236,29 +275,58 @@ mod tests {
     fn tags_are_read_as_people_write_them() {
         for (text, json) in [
             ("org=acme", r#"{"org":"acme"}"#),
-            ("org = Acme, Inc., plan=a=b", r#"{"org":"Acme, Inc.","plan":"a=b"}"#),
-            (r#"{"id":12345678901234567890,"vip":true}"#, r#"{"id":"12345678901234567890","vip":"true"}"#),
+            (
+                "org = Acme, Inc., plan=a=b",
+                r#"{"org":"Acme, Inc.","plan":"a=b"}"#,
+            ),
+            (
+                r#"{"id":12345678901234567890,"vip":true}"#,
+                r#"{"id":"12345678901234567890","vip":"true"}"#,
+            ),
         ] {
             assert_eq!(Json::of(&tags(text)).as_str(), json);
         }
-        for text in ["acme", "org=a,org=b", r#"{"org":["a"]}"#, r#"{"org":null}"#, "{org"] {
-            assert_eq!(Tags::parse(text, "tags").unwrap_err().field.as_deref(), Some("tags"), "{text}");
+        for text in [
+            "acme",
+            "org=a,org=b",
+            r#"{"org":["a"]}"#,
+            r#"{"org":null}"#,
+            "{org",
+        ] {
+            assert_eq!(
+                Tags::parse(text, "tags").unwrap_err().field.as_deref(),
+                Some("tags"),
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn a_task_gets_no_implied_tag_and_at_most_eight() {
-        let many = |count| (0..count).map(|n| (format!("t{n}"), String::new())).collect::<Tags>();
+        let many = |count| {
+            (0..count)
+                .map(|n| (format!("t{n}"), String::new()))
+                .collect::<Tags>()
+        };
         assert!(many(8).check("tags").is_ok() && many(9).check("tags").is_err());
         assert!(many(8).with(&tags("user=ada")).check_wanted("tags").is_ok());
-        for text in ["user=ada", "capability=a", "conversation=a", r#"{"":"a"}"#, r#"{"a":"\u0000"}"#] {
+        for text in [
+            "user=ada",
+            "capability=a",
+            "conversation=a",
+            r#"{"":"a"}"#,
+            r#"{"a":"\u0000"}"#,
+        ] {
             assert!(tags(text).check("tags").is_err(), "{text}");
         }
     }
 
     #[test]
     fn a_child_adds_to_its_parents_tags_and_changes_none() {
-        assert_eq!(tags("a=1,b=2").inheriting(&tags("a=1,c=3")), Ok(tags("a=1,b=2,c=3")));
+        assert_eq!(
+            tags("a=1,b=2").inheriting(&tags("a=1,c=3")),
+            Ok(tags("a=1,b=2,c=3"))
+        );
         assert!(tags("a=2").inheriting(&tags("a=1")).is_err());
     }
 
@@ -266,7 +334,11 @@ mod tests {
     fn a_task_has_its_capability_in_any_case_and_its_user() {
         let agent = AgentId::from_bytes([1; 16]);
         let task = TaskBuilder::new(TaskId::from_bytes([1; 16]), agent).direct(agent);
-        let task = Task { external_client: Some("ada".into()), tags: tags("org=acme"), ..task };
+        let task = Task {
+            external_client: Some("ada".into()),
+            tags: tags("org=acme"),
+            ..task
+        };
         assert!(task.has_tags(&tags("capability=Code,user=ada,org=acme")));
         assert!(!task.has_tags(&tags("org=Acme")) && !task.has_tags(&tags("conversation=a")));
     }

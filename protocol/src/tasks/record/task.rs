@@ -94,13 +94,21 @@ impl Task {
     /// The size of its input, or an estimate if that is omitted.
     #[must_use]
     pub fn input_bytes(&self) -> usize {
-        if self.input_omitted { 2 * REPEATED_INPUT_BYTES_MAX } else { self.input.as_bytes().len() }
+        if self.input_omitted {
+            2 * REPEATED_INPUT_BYTES_MAX
+        } else {
+            self.input.as_bytes().len()
+        }
     }
 
     /// A copy without the input, for callers that only follow the task's state.
     #[must_use]
     pub fn without_input(&self) -> Self {
-        Self { input: Json::null(), input_omitted: true, ..self.clone() }
+        Self {
+            input: Json::null(),
+            input_omitted: true,
+            ..self.clone()
+        }
     }
 
     /// A new direct task with the same parties and content, and no payment yet.
@@ -148,7 +156,9 @@ impl Task {
     /// Whether it is a turn that has an instruction in place of a user's message.
     #[must_use]
     pub fn is_instruction(&self) -> bool {
-        self.queue.as_ref().is_some_and(|record| record.is_instruction)
+        self.queue
+            .as_ref()
+            .is_some_and(|record| record.is_instruction)
     }
 
     #[must_use]
@@ -165,18 +175,24 @@ impl Task {
 
     #[must_use]
     pub fn has_forwarded_options(&self) -> bool {
-        self.queue.as_ref().is_some_and(|record| record.has_forwarded_options)
+        self.queue
+            .as_ref()
+            .is_some_and(|record| record.has_forwarded_options)
     }
 
     /// Those that are open.
     pub fn questions(&self) -> impl Iterator<Item = &Question> {
-        self.queue.iter().flat_map(|record| record.waits.questions())
+        self.queue
+            .iter()
+            .flat_map(|record| record.waits.questions())
     }
 
     /// Whether the task is parked, held or limited, so that nobody may work on it.
     #[must_use]
     pub fn is_withheld(&self) -> bool {
-        self.queue.as_ref().is_some_and(|record| record.waits.is_withheld)
+        self.queue
+            .as_ref()
+            .is_some_and(|record| record.waits.is_withheld)
     }
 
     /// How many parts the server has written for its stream.
@@ -188,7 +204,10 @@ impl Task {
     /// The generation of the task's stream. It is 0 unless the task has continued after a restore.
     #[must_use]
     pub fn stream_generation(&self) -> u64 {
-        self.queue.as_ref().and_then(|record| record.restored_at).map_or(0, |at| at.unix_ms_unsigned())
+        self.queue
+            .as_ref()
+            .and_then(|record| record.restored_at)
+            .map_or(0, |at| at.unix_ms_unsigned())
     }
 
     /// The value of one of its tags, or of an implied one.
@@ -204,7 +223,9 @@ impl Task {
 
     #[must_use]
     pub fn has_tags(&self, wanted: &Tags) -> bool {
-        wanted.iter().all(|(name, value)| self.tag(name) == Some(comparable(name, value)))
+        wanted
+            .iter()
+            .all(|(name, value)| self.tag(name) == Some(comparable(name, value)))
     }
 
     #[must_use]
@@ -220,23 +241,36 @@ impl Task {
 
     /// The earlier tasks whose work this retry continues, newest first. Their children are its own.
     pub fn predecessors(&self) -> impl Iterator<Item = TaskId> {
-        self.queue.iter().flat_map(|record| record.continues.iter().chain(&record.continues_in_part)).copied()
+        self.queue
+            .iter()
+            .flat_map(|record| record.continues.iter().chain(&record.continues_in_part))
+            .copied()
     }
 
     /// All tasks that this retry follows, also across a retry that started anew. Their steering messages are its own.
     pub fn earlier_tasks(&self) -> impl Iterator<Item = TaskId> {
-        self.predecessors().chain(self.queue.iter().flat_map(|record| &record.replaces).copied())
+        self.predecessors().chain(
+            self.queue
+                .iter()
+                .flat_map(|record| &record.replaces)
+                .copied(),
+        )
     }
 
     #[must_use]
     pub fn is_retry(&self) -> bool {
-        self.queue.as_ref().is_some_and(|record| record.retry_of.is_some())
+        self.queue
+            .as_ref()
+            .is_some_and(|record| record.retry_of.is_some())
     }
 
     /// Whether it has failed, or was cancelled only because a task above it failed. A retry is then expected to continue it.
     #[must_use]
     pub fn was_stopped_by_failure(&self) -> bool {
-        let is_orphaned = self.queue.as_ref().is_some_and(|record| record.waits.is_orphaned);
+        let is_orphaned = self
+            .queue
+            .as_ref()
+            .is_some_and(|record| record.waits.is_orphaned);
         self.status == TaskStatus::Failed || self.status == TaskStatus::Cancelled && is_orphaned
     }
 
@@ -249,7 +283,9 @@ impl Task {
     /// Whether the task's input has the form of a turn's.
     #[must_use]
     pub fn has_message(&self) -> bool {
-        self.queue.as_ref().is_some_and(|record| record.links.has_message || record.links.turn_of().is_some())
+        self.queue
+            .as_ref()
+            .is_some_and(|record| record.links.has_message || record.links.turn_of().is_some())
     }
 
     /// Its own budget, with its grants and changes.
@@ -262,22 +298,32 @@ impl Task {
     /// Whether its own budget, once it is spent, makes tasks wait instead of failing them.
     #[must_use]
     pub fn waits_if_spent(&self) -> bool {
-        !self.status.is_final() && self.budget().is_some_and(|(budget, _)| budget.if_spent != IfSpent::Fail)
+        !self.status.is_final()
+            && self
+                .budget()
+                .is_some_and(|(budget, _)| budget.if_spent != IfSpent::Fail)
     }
 
     /// What its own budget allows for prices, in millionths.
     #[must_use]
     pub fn paid_limit(&self) -> Option<i64> {
-        self.budget().and_then(|(budget, waits)| budget.total(waits).get(PAID))
+        self.budget()
+            .and_then(|(budget, waits)| budget.total(waits).get(PAID))
     }
 
     /// The part of its price that an ended task does not owe. No agent pays itself.
     #[must_use]
     pub fn refund(&self) -> Amount {
-        let price = self.payment.price.filter(|_| self.status.is_final()).unwrap_or_default();
+        let price = self
+            .payment
+            .price
+            .filter(|_| self.status.is_final())
+            .unwrap_or_default();
         match self.charges() {
             Some(charges) => price.saturating_sub(charges.charged),
-            None if self.status == TaskStatus::Completed && self.provider != self.client => Amount::ZERO,
+            None if self.status == TaskStatus::Completed && self.provider != self.client => {
+                Amount::ZERO
+            }
             None => price,
         }
     }
@@ -311,7 +357,9 @@ impl Task {
 
     #[must_use]
     pub fn has_cleanups(&self) -> bool {
-        self.queue.as_ref().is_some_and(|record| record.has_cleanups)
+        self.queue
+            .as_ref()
+            .is_some_and(|record| record.has_cleanups)
     }
 
     /// Whether the task's own client may work on it. This is true of the tasks that are created for a worker.
@@ -335,7 +383,10 @@ impl Task {
     #[must_use]
     pub fn budget_root(&self) -> Option<TaskId> {
         let links = &self.queue.as_ref()?.links;
-        let ancestor = links.ancestors.get(links.budget_depth).filter(|_| links.has_budget);
+        let ancestor = links
+            .ancestors
+            .get(links.budget_depth)
+            .filter(|_| links.has_budget);
         self.budget().map(|_| self.id).or(ancestor.copied())
     }
 }

@@ -81,7 +81,17 @@ impl QueueAudience {
 
 /// The priority of a task relative to the same client's other tasks.
 #[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    utoipa::ToSchema,
 )]
 #[serde(rename_all = "snake_case")]
 #[schema(as = TaskPriority)]
@@ -121,7 +131,9 @@ impl Terms {
     /// Whether an agent in the audience passes the allowlist and the minimum reputation.
     #[must_use]
     pub fn admit(&self, agent: AgentId, reputation: f64) -> bool {
-        self.agents.as_ref().is_none_or(|agents| agents.contains(&agent))
+        self.agents
+            .as_ref()
+            .is_none_or(|agents| agents.contains(&agent))
             && self.min_reputation.is_none_or(|least| reputation >= least)
     }
 }
@@ -272,7 +284,9 @@ impl QueueRecord {
     /// The worker of the newest attempt, if it has a name. Before the first attempt, this is the inherited worker.
     #[must_use]
     pub fn last_worker(&self) -> Option<&LastWorker> {
-        self.named_worker.as_deref().filter(|worker| worker.attempt == self.attempt)
+        self.named_worker
+            .as_deref()
+            .filter(|worker| worker.attempt == self.attempt)
     }
 
     /// Notes who has set the options of a new task.
@@ -283,7 +297,8 @@ impl QueueRecord {
 
     /// A forwarded request replaces only its own protocol's options, so it must not make the backend's others visible.
     pub(crate) fn note_new_options(&mut self, by: Respondent, is_forwarded: bool) {
-        let were_visible = self.has_forwarded_options || self.options_by == Some(Respondent::Client);
+        let were_visible =
+            self.has_forwarded_options || self.options_by == Some(Respondent::Client);
         self.has_forwarded_options = is_forwarded && were_visible;
         self.options_by = Some(if is_forwarded { Respondent::Owner } else { by });
     }
@@ -296,17 +311,34 @@ impl QueueRecord {
 
     #[must_use]
     pub fn lane(&self, capability: &str) -> Lane {
-        self.terms.audience.lane_of_version(capability, self.version())
+        self.terms
+            .audience
+            .lane_of_version(capability, self.version())
     }
 
     /// The record for a task with a named provider and default options.
     #[must_use]
-    pub fn named(provider: AgentId, created_at: Timestamp, deadline_at: Option<Timestamp>) -> Box<Self> {
-        let policy =
-            Policy { is_named: true, deadline_at, given: Some(Given::default()), ..Policy::default() };
+    pub fn named(
+        provider: AgentId,
+        created_at: Timestamp,
+        deadline_at: Option<Timestamp>,
+    ) -> Box<Self> {
+        let policy = Policy {
+            is_named: true,
+            deadline_at,
+            given: Some(Given::default()),
+            ..Policy::default()
+        };
         let (audience, priority) = (QueueAudience::Provider(provider), Priority::Normal);
         Self::new(
-            Terms { audience, agents: None, min_reputation: None, priority, policy, budget: None },
+            Terms {
+                audience,
+                agents: None,
+                min_reputation: None,
+                priority,
+                policy,
+                budget: None,
+            },
             created_at,
         )
     }

@@ -14,7 +14,10 @@ fn final_states_are_final_and_begun_work_stays_where_it_is() {
     for action in [Emit, Complete, Fail, Cancel, Reassign] {
         for status in [Completed, Failed, Cancelled] {
             let refusal = status.after(action).unwrap_err();
-            assert_eq!((refusal.code, refusal.status), (ErrorCode::TaskNotActive, Some(status.as_str())));
+            assert_eq!(
+                (refusal.code, refusal.status),
+                (ErrorCode::TaskNotActive, Some(status.as_str()))
+            );
         }
         assert!(Pending.after(action).is_ok());
     }
@@ -28,20 +31,40 @@ fn a_final_state_stands_whatever_the_clocks_show() {
     let at = Timestamp::from_unix_ms;
     let task = |status, ms| {
         let builder = TaskBuilder::new(TaskId::from_bytes([1; 16]), AgentId::from_bytes([1; 16]));
-        Task { status, updated_at: at(ms), ..builder.direct(AgentId::from_bytes([2; 16])) }
+        Task {
+            status,
+            updated_at: at(ms),
+            ..builder.direct(AgentId::from_bytes([2; 16]))
+        }
     };
-    let (pending, begun) = (task(TaskStatus::Pending, 30_000), task(TaskStatus::InProgress, 30_001));
+    let (pending, begun) = (
+        task(TaskStatus::Pending, 30_000),
+        task(TaskStatus::InProgress, 30_001),
+    );
     assert!(begun.supersedes(&pending) && !pending.supersedes(&begun));
-    for status in [TaskStatus::Completed, TaskStatus::Failed, TaskStatus::Cancelled] {
+    for status in [
+        TaskStatus::Completed,
+        TaskStatus::Failed,
+        TaskStatus::Cancelled,
+    ] {
         let ended = task(status, 10);
-        assert!(ended.supersedes(&begun) && !begun.supersedes(&ended), "{status:?}");
+        assert!(
+            ended.supersedes(&begun) && !begun.supersedes(&ended),
+            "{status:?}"
+        );
     }
 }
 
 #[test]
 fn endings_name_their_event() {
     let (event, payload) = Ending::cancelled(None).event();
-    assert_eq!((event, payload.as_str()), ("stream.error", r#"{"error":{"type":"cancelled"}}"#));
+    assert_eq!(
+        (event, payload.as_str()),
+        ("stream.error", r#"{"error":{"type":"cancelled"}}"#)
+    );
     let (event, payload) = Ending::completed(Json::null()).event();
-    assert_eq!((event, payload.as_str()), ("stream.done", r#"{"result":null}"#));
+    assert_eq!(
+        (event, payload.as_str()),
+        ("stream.done", r#"{"result":null}"#)
+    );
 }

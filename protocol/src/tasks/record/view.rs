@@ -131,14 +131,21 @@ pub struct TaskView<'a> {
 }
 
 fn expired_questions(record: &QueueRecord) -> BTreeMap<String, Timestamp> {
-    record.waits.expired_questions().map(|(id, at)| (id.to_owned(), at)).collect()
+    record
+        .waits
+        .expired_questions()
+        .map(|(id, at)| (id.to_owned(), at))
+        .collect()
 }
 
 impl Task {
     /// The view for the client and its owner.
     #[must_use]
     pub fn client_view(&self) -> TaskView<'_> {
-        TaskView { max_price: self.max_price, ..self.view() }
+        TaskView {
+            max_price: self.max_price,
+            ..self.view()
+        }
     }
 
     /// The view for any party. It omits the client's maximum price.
@@ -182,7 +189,9 @@ impl Task {
             error_reason: error.as_ref().and_then(error_reason),
             error: error.as_ref(),
             progress_percent: progress.as_ref().map(|progress| progress.percent.get()),
-            progress_message: progress.as_ref().and_then(|progress| progress.message.as_deref()),
+            progress_message: progress
+                .as_ref()
+                .and_then(|progress| progress.message.as_deref()),
             max_price: None,
             external_client: external_client.as_deref(),
             metadata: metadata.as_ref(),
@@ -204,12 +213,21 @@ impl Task {
             priority: queue.map(|queue| queue.terms.priority),
             audience: queue.map(|queue| queue.terms.audience.shown()),
             available_at: queue.map(|queue| queue.available_at),
-            deadline_at: queue
-                .and_then(|queue| Some(queue.terms.policy.deadline_at?.plus_ms(queue.waits.paused_ms))),
+            deadline_at: queue.and_then(|queue| {
+                Some(
+                    queue
+                        .terms
+                        .policy
+                        .deadline_at?
+                        .plus_ms(queue.waits.paused_ms),
+                )
+            }),
             input_needed: queue.map(|queue| queue.input_needed || !queue.waits.open.is_empty()),
             questions: queue.map(|_| self.questions().collect()),
             waiting_for: queue.map(|queue| queue.waits.waiting_for()),
-            expired_questions: queue.map(expired_questions).filter(|expired| !expired.is_empty()),
+            expired_questions: queue
+                .map(expired_questions)
+                .filter(|expired| !expired.is_empty()),
             held_by: queue.and_then(|queue| queue.waits.holding_rule()),
             parent_task_id: self.parent(),
             conversation_id: self.turn_of(),

@@ -124,12 +124,16 @@ impl Waits {
     /// The open questions that a client's message can answer, oldest first.
     pub fn text_questions(&self) -> impl Iterator<Item = &Question> {
         let timely = self.open.iter().filter(|open| open.expired_at.is_none());
-        timely.map(|open| &open.question).filter(|question| question.kind == QuestionKind::Input)
+        timely
+            .map(|open| &open.question)
+            .filter(|question| question.kind == QuestionKind::Input)
     }
 
     /// The ids of the open questions that have expired, with the times at which they did.
     pub(crate) fn expired_questions(&self) -> impl Iterator<Item = (&str, Timestamp)> {
-        self.open.iter().filter_map(|open| Some((open.question.id.as_str(), open.expired_at?)))
+        self.open
+            .iter()
+            .filter_map(|open| Some((open.question.id.as_str(), open.expired_at?)))
     }
 
     pub(crate) fn has_expired(&self, id: &str) -> bool {
@@ -146,7 +150,10 @@ impl Waits {
     }
 
     pub(crate) fn wakes_at(&self) -> Option<Timestamp> {
-        self.sleeps_until.into_iter().chain(self.first.and_then(|first| first.at)).min()
+        self.sleeps_until
+            .into_iter()
+            .chain(self.first.and_then(|first| first.at))
+            .min()
     }
 
     #[must_use]
@@ -164,7 +171,10 @@ impl Waits {
     #[must_use]
     pub fn involves_owner(&self) -> bool {
         // Earlier releases did not note that a task has asked.
-        self.has_asked_owner || self.questions().any(|question| !question.admits(Respondent::Client))
+        self.has_asked_owner
+            || self
+                .questions()
+                .any(|question| !question.admits(Respondent::Client))
     }
 
     /// Whether the task has open questions of its own.
@@ -195,16 +205,27 @@ impl Waits {
     /// [`Self::waiting_for`] as operators see it, who are also shown a held turn.
     #[must_use]
     pub fn reasons(&self) -> Vec<String> {
-        let reasons: Vec<String> = self.waiting_for().iter().map(|reason| reason.as_str().into()).collect();
-        if reasons.is_empty() && self.is_withheld { vec!["turn".into()] } else { reasons }
+        let reasons: Vec<String> = self
+            .waiting_for()
+            .iter()
+            .map(|reason| reason.as_str().into())
+            .collect();
+        if reasons.is_empty() && self.is_withheld {
+            vec!["turn".into()]
+        } else {
+            reasons
+        }
     }
 
     /// Refuses an id that was used before. An open question may be repeated, as by an attempt that replays.
     pub(crate) fn check_ids(&self, questions: &[Question]) -> Result<(), Refusal> {
         let is_used = |new: &Question| {
-            self.answered.contains_key(&new.id) || self.question(&new.id).is_some_and(|open| open != new)
+            self.answered.contains_key(&new.id)
+                || self.question(&new.id).is_some_and(|open| open != new)
         };
-        let Some(place) = questions.iter().position(is_used) else { return Ok(()) };
+        let Some(place) = questions.iter().position(is_used) else {
+            return Ok(());
+        };
         Err(invalid_item(
             "questions",
             place,
@@ -216,7 +237,11 @@ impl Waits {
     /// The `questions` that were not asked yet.
     #[must_use]
     pub fn unasked(&self, questions: &[Question]) -> Vec<Question> {
-        questions.iter().filter(|new| !self.has_asked(&new.id)).cloned().collect()
+        questions
+            .iter()
+            .filter(|new| !self.has_asked(&new.id))
+            .cloned()
+            .collect()
     }
 
     /// Checks that more questions fit, whether they are the task's own or a descendant's.
@@ -225,7 +250,11 @@ impl Waits {
             return Err(limit!(limits, waits_per_task_max).refusal(ErrorCode::LimitReached));
         }
         let open: Vec<&Question> = self.questions().chain(more).collect();
-        check_document(&Json::of(&open), "questions", limit!(limits, open_questions_bytes_max))
+        check_document(
+            &Json::of(&open),
+            "questions",
+            limit!(limits, open_questions_bytes_max),
+        )
     }
 
     /// Checks all answers of a request, before any is taken. The first answer to a question wins.
@@ -237,17 +266,28 @@ impl Waits {
     ) -> Result<(), Refusal> {
         for (place, answer) in answers.iter().enumerate() {
             let invalid = |field, message| Err(invalid_item("answers", place, field, message));
-            match (self.question(&answer.question), self.answered.get(&answer.question)) {
+            match (
+                self.question(&answer.question),
+                self.answered.get(&answer.question),
+            ) {
                 (_, Some(first)) if *first == answer.fingerprint() => {}
                 (_, Some(_)) => {
-                    return Err(Refusal::new(ErrorCode::AlreadyAnswered).with("question", &answer.question));
+                    return Err(
+                        Refusal::new(ErrorCode::AlreadyAnswered).with("question", &answer.question)
+                    );
                 }
                 _ if status.is_final() => {
-                    return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, status.as_str()));
+                    return Err(Refusal::wrong_status(
+                        ErrorCode::TaskNotActive,
+                        status.as_str(),
+                    ));
                 }
                 (None, _) => return invalid("question", NOT_OPEN),
                 _ if self.has_expired(&answer.question) => {
-                    return Err(Refusal::saying(ErrorCode::TaskNotActive, "the question has expired"));
+                    return Err(Refusal::saying(
+                        ErrorCode::TaskNotActive,
+                        "the question has expired",
+                    ));
                 }
                 (Some(question), _) if !question.admits(by) => {
                     return Err(Refusal::saying(
@@ -256,7 +296,12 @@ impl Waits {
                          the agent that submitted the task, or that agent's owner, can answer",
                     ));
                 }
-                (Some(question), _) if answer.value.as_ref().is_some_and(|value| !question.takes(value)) => {
+                (Some(question), _)
+                    if answer
+                        .value
+                        .as_ref()
+                        .is_some_and(|value| !question.takes(value)) =>
+                {
                     return invalid("value", "must be true or false for an approval");
                 }
                 (Some(_), _) => {}

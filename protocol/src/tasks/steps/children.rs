@@ -32,8 +32,10 @@ pub struct ChildOutcome {
 impl ChildOutcome {
     #[must_use]
     pub fn of(child: &Task) -> Self {
-        let output_omitted =
-            child.output.as_ref().is_some_and(|output| output.as_bytes().len() > CHILD_OUTPUT_BYTES_MAX);
+        let output_omitted = child
+            .output
+            .as_ref()
+            .is_some_and(|output| output.as_bytes().len() > CHILD_OUTPUT_BYTES_MAX);
         Self {
             id: child.id,
             capability: child.capability.clone(),

@@ -16,7 +16,10 @@ fn map_of(record: &StepRecord) -> Option<&str> {
 ///
 /// The later children of the same `map` do not count, because the map starts them whatever the earlier ones return.
 pub(super) fn handled_calls(records: &[StepRecord]) -> HashSet<u32> {
-    let mut newest_first: Vec<_> = records.iter().filter(|record| record.kind != StepKind::Handler).collect();
+    let mut newest_first: Vec<_> = records
+        .iter()
+        .filter(|record| record.kind != StepKind::Handler)
+        .collect();
     newest_first.sort_by_key(|record| Reverse(record.began));
     // Two operations of each scope are enough: its newest, and the newest that is not in the same map as that one.
     let mut newest: HashMap<Option<u32>, Vec<&StepRecord>> = HashMap::new();
@@ -27,13 +30,22 @@ pub(super) fn handled_calls(records: &[StepRecord]) -> HashSet<u32> {
         }
     }
     let is_handled = |call: &&StepRecord| {
-        let mut others =
-            newest.get(&call.parent).into_iter().flatten().filter(|other| !are_peers(other, call));
-        call.order.is_some_and(|ended| others.any(|other| other.began >= ended))
+        let mut others = newest
+            .get(&call.parent)
+            .into_iter()
+            .flatten()
+            .filter(|other| !are_peers(other, call));
+        call.order
+            .is_some_and(|ended| others.any(|other| other.began >= ended))
     };
     let is_caught =
         |record: &&StepRecord| record.kind == StepKind::Call && record.status == StepStatus::Caught;
-    records.iter().filter(is_caught).filter(is_handled).map(|call| call.number).collect()
+    records
+        .iter()
+        .filter(is_caught)
+        .filter(is_handled)
+        .map(|call| call.number)
+        .collect()
 }
 
 fn are_peers(one: &StepRecord, other: &StepRecord) -> bool {

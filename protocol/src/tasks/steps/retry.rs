@@ -43,7 +43,9 @@ fn means_beginning(records: &[StepRecord], from: &Json) -> Result<bool, Refusal>
     if !from.parse::<String>().is_ok_and(|name| name == START) {
         return Ok(from.parse::<u32>().is_ok_and(|number| number == 0));
     }
-    let Some(step) = records.iter().find(|record| record.name == START) else { return Ok(true) };
+    let Some(step) = records.iter().find(|record| record.name == START) else {
+        return Ok(true);
+    };
     Err(refused(format!(
         "is ambiguous: '{START}' can mean the beginning of the task, but a step is named '{START}' too. \
          Use {} to retry from that step, or 0 to run all steps again",
@@ -55,22 +57,27 @@ fn find<'a>(records: &'a [StepRecord], from: &Json) -> Result<&'a StepRecord, Re
     let (name, number) = (from.parse::<String>().ok(), from.parse::<u32>().ok());
     let is_meant =
         |record: &&StepRecord| Some(&record.name) == name.as_ref() || Some(record.number) == number;
-    let mut meant = records.iter().filter(|record| record.kind != StepKind::Handler).filter(is_meant);
+    let mut meant = records
+        .iter()
+        .filter(|record| record.kind != StepKind::Handler)
+        .filter(is_meant);
     match (meant.next(), meant.next()) {
         (Some(only), None) => Ok(only),
         (Some(first), Some(second)) => Err(refused(format!(
             "several steps have this name. Use a step number instead, such as {} or {}",
             first.number, second.number
         ))),
-        (None, _) => {
-            Err(refused(format!("must be \"{START}\", or the name or number of one of the task's steps")))
-        }
+        (None, _) => Err(refused(format!(
+            "must be \"{START}\", or the name or number of one of the task's steps"
+        ))),
     }
 }
 
 /// Continuing at the failed step would take for granted what the cleanup may have undone.
 fn check_no_cleanup(records: &[StepRecord]) -> Result<(), Refusal> {
-    let Some(cleanup) = records.iter().find(|record| record.cleanup) else { return Ok(()) };
+    let Some(cleanup) = records.iter().find(|record| record.cleanup) else {
+        return Ok(());
+    };
     Err(refused(format!(
         "is required for this retry. The step '{}' ran after the failure, and may have rolled back earlier \
          steps. Set `from` to the first step that should run again",
@@ -90,9 +97,8 @@ fn usual_fate(record: &StepRecord, task: TaskStatus) -> Fate {
     match (record.kind, record.status) {
         (StepKind::Handler, _) => Fate::Dropped,
         (StepKind::Approval, _) if task == TaskStatus::Cancelled => Fate::Dropped,
-        (_, StepStatus::Completed | StepStatus::Withdrawn) | (StepKind::Sleep, StepStatus::Waiting) => {
-            Fate::Kept
-        }
+        (_, StepStatus::Completed | StepStatus::Withdrawn)
+        | (StepKind::Sleep, StepStatus::Waiting) => Fate::Kept,
         (StepKind::Question | StepKind::Approval, _) => Fate::Dropped,
         (StepKind::Call, _) => Fate::Reopened,
         (_, StepStatus::Caught) => Fate::Kept,
@@ -138,7 +144,9 @@ impl RetryRequest {
             Some(from) if means_beginning(records, from)? => return Ok(None),
             Some(from) => Some(find(records, from)?),
         };
-        let ancestors = first.map(|first| ancestors_of(records, first)).unwrap_or_default();
+        let ancestors = first
+            .map(|first| ancestors_of(records, first))
+            .unwrap_or_default();
         let handled = handled_calls(records);
         let (mut dropped, mut reopened) = (Vec::new(), Vec::new());
         // What these contain stays as it is. By number: whether a replay can no longer enter the record.
@@ -168,7 +176,9 @@ impl RetryRequest {
                     .unwrap_or_else(|| usual_fate(record, status)),
             };
             let is_in_race = record.kind == StepKind::Race
-                || record.parent.is_some_and(|parent| undecided.contains(&parent));
+                || record
+                    .parent
+                    .is_some_and(|parent| undecided.contains(&parent));
             if is_in_race
                 && (fate == Fate::Reopened
                     || record.kind != StepKind::Race && record.status == StepStatus::Withdrawn)
@@ -187,6 +197,11 @@ impl RetryRequest {
             }
         }
         let count = records.len() - dropped.len();
-        Ok((count > 0).then_some(Inheritance { from: task, count, dropped, reopened }))
+        Ok((count > 0).then_some(Inheritance {
+            from: task,
+            count,
+            dropped,
+            reopened,
+        }))
     }
 }

@@ -23,15 +23,22 @@ impl RecordReader {
             return Ok(());
         }
         let message = format!("must have at most {CONTINUES_MAX} versions");
-        Err(Refusal::field(ErrorCode::InvalidPayload, "records.continues", message))
+        Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            "records.continues",
+            message,
+        ))
     }
 
     pub fn versions(&self) -> impl Iterator<Item = u32> + Clone {
-        self.version.into_iter().chain(self.continues.iter().copied())
+        self.version
+            .into_iter()
+            .chain(self.continues.iter().copied())
     }
 
     #[must_use]
     pub fn may_continue(&self, task: Recorded) -> bool {
-        task.version.is_none_or(|wanted| self.versions().any(|version| version == wanted))
+        task.version
+            .is_none_or(|wanted| self.versions().any(|version| version == wanted))
     }
 }

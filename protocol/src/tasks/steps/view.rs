@@ -63,14 +63,23 @@ impl StepView {
     ) -> Self {
         let status = match ended {
             _ if !record.status.is_open() => record.status,
-            Some(EndedWait { status: TaskStatus::Completed, .. }) => StepStatus::Completed,
-            Some(EndedWait { status: TaskStatus::Failed, .. }) => StepStatus::Failed,
+            Some(EndedWait {
+                status: TaskStatus::Completed,
+                ..
+            }) => StepStatus::Completed,
+            Some(EndedWait {
+                status: TaskStatus::Failed,
+                ..
+            }) => StepStatus::Failed,
             None if task_ended_at.is_none() => record.status,
             _ => StepStatus::Withdrawn,
         };
         let started_at = Timestamp::from_unix_ms(record.started_ms);
         let own_end = record.ended_ms.map(Timestamp::from_unix_ms);
-        let ended_at = own_end.or(ended.and_then(|ended| ended.at)).or(task_ended_at).unwrap_or(now);
+        let ended_at = own_end
+            .or(ended.and_then(|ended| ended.at))
+            .or(task_ended_at)
+            .unwrap_or(now);
         Self {
             number: record.number,
             kind: record.kind,
@@ -80,7 +89,11 @@ impl StepView {
             tries: record.tries,
             attempt: Some(record.attempt).filter(|attempt| *attempt > 0),
             started_at,
-            duration_ms: if status == StepStatus::Pending { 0 } else { ended_at.ms_since(started_at).max(0) },
+            duration_ms: if status == StepStatus::Pending {
+                0
+            } else {
+                ended_at.ms_since(started_at).max(0)
+            },
             error_reason: record.error.as_ref().and_then(error_reason),
             error: record.error,
             child_task_id: record.child,

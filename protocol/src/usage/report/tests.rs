@@ -14,7 +14,12 @@ use crate::tasks::record::TaskRequest;
 
 fn task() -> Task {
     let owner = Some(UserId::from_bytes([3; 16]));
-    TaskRequest::default().into_task(TaskId::from_bytes([1; 16]), AgentId::from_bytes([2; 16]), owner, at(0))
+    TaskRequest::default().into_task(
+        TaskId::from_bytes([1; 16]),
+        AgentId::from_bytes([2; 16]),
+        owner,
+        at(0),
+    )
 }
 
 fn at(ms: i64) -> Timestamp {
@@ -22,48 +27,100 @@ fn at(ms: i64) -> Timestamp {
 }
 
 fn rule(text: &str) -> Rule {
-    serde_json::from_str::<Rule>(text).unwrap().checked().unwrap()
+    serde_json::from_str::<Rule>(text)
+        .unwrap()
+        .checked()
+        .unwrap()
 }
 
 fn allowances<'a>(rules: &'a [Rule]) -> Vec<Metered<'a>> {
-    let needs = rules.iter().flat_map(|rule| needs_of("a", rule, &task(), at(0)));
-    let state = |need: &Need<'_>| AllowanceState { bound: Some(need.bound), ..AllowanceState::default() };
-    needs.map(|need| Metered { state: state(&need), need }).collect()
+    let needs = rules
+        .iter()
+        .flat_map(|rule| needs_of("a", rule, &task(), at(0)));
+    let state = |need: &Need<'_>| AllowanceState {
+        bound: Some(need.bound),
+        ..AllowanceState::default()
+    };
+    needs
+        .map(|need| Metered {
+            state: state(&need),
+            need,
+        })
+        .collect()
 }
 
 fn send(all: &mut [Metered<'_>], id: &str, amounts: &str, acquire: bool, ms: i64) -> Verdict {
     let amounts = serde_json::from_str(amounts).unwrap();
-    let report = UsageReport { id: id.into(), amounts, acquire: Some(acquire), ..UsageReport::default() };
+    let report = UsageReport {
+        id: id.into(),
+        amounts,
+        acquire: Some(acquire),
+        ..UsageReport::default()
+    };
     report.decide(&task(), false, all, None, at(ms))
 }
 
 #[test]
 fn a_rate_stops_steps_only_when_it_is_overdrawn_and_a_budget_when_it_is_reached() {
-    for (then, is_spent_at_limit) in [("", false), (r#","then":"wait""#, true), (r#","then":"fail""#, true)] {
-        let rules = [rule(&format!(r#"{{"use":{{"cost":2}},"every_ms":60000{then}}}"#))];
+    for (then, is_spent_at_limit) in [
+        ("", false),
+        (r#","then":"wait""#, true),
+        (r#","then":"fail""#, true),
+    ] {
+        let rules = [rule(&format!(
+            r#"{{"use":{{"cost":2}},"every_ms":60000{then}}}"#
+        ))];
         let all = &mut allowances(&rules);
-        let mut spend =
-            || matches!(send(all, "a", r#"{"cost":1}"#, false, 0), Verdict::Counted { is_spent: true });
-        assert_eq!([spend(), spend(), spend()], [false, is_spent_at_limit, true], "{then}");
+        let mut spend = || {
+            matches!(
+                send(all, "a", r#"{"cost":1}"#, false, 0),
+                Verdict::Counted { is_spent: true }
+            )
+        };
+        assert_eq!(
+            [spend(), spend(), spend()],
+            [false, is_spent_at_limit, true],
+            "{then}"
+        );
         match send(all, "b", "{}", true, 0) {
             Verdict::Refused(refusal) => {
                 assert!(then.contains("fail") && refusal.code == ErrorCode::BudgetSpent)
             }
-            verdict => assert!(!then.contains("fail") && matches!(verdict, Verdict::Wait(UNTIL_HELD_MS))),
+            verdict => {
+                assert!(!then.contains("fail") && matches!(verdict, Verdict::Wait(UNTIL_HELD_MS)))
+            }
         }
-        assert!(matches!(send(all, "b", "{}", true, 60_000), Verdict::Counted { is_spent: false }));
+        assert!(matches!(
+            send(all, "b", "{}", true, 60_000),
+            Verdict::Counted { is_spent: false }
+        ));
     }
 }
 
 #[test]
 fn a_request_that_waits_for_one_rule_takes_no_room_in_another() {
-    let rules =
-        [r#"{"use":{"requests":1},"every_ms":1000}"#, r#"{"use":{"images":1},"every_ms":3600000}"#].map(rule);
+    let rules = [
+        r#"{"use":{"requests":1},"every_ms":1000}"#,
+        r#"{"use":{"images":1},"every_ms":3600000}"#,
+    ]
+    .map(rule);
     let (all, both) = (&mut allowances(&rules), r#"{"requests":1,"images":1}"#);
-    assert!(matches!(send(all, "a", both, true, 0), Verdict::Counted { .. }));
-    assert!(matches!(send(all, "b", both, true, 0), Verdict::Wait(WAIT_MS_MAX)));
-    assert!(matches!(send(all, "c", r#"{"requests":1}"#, true, 2_000), Verdict::Counted { .. }));
-    assert!(matches!(send(all, "d", r#"{"requests":2}"#, true, 9_000), Verdict::Refused(_)));
+    assert!(matches!(
+        send(all, "a", both, true, 0),
+        Verdict::Counted { .. }
+    ));
+    assert!(matches!(
+        send(all, "b", both, true, 0),
+        Verdict::Wait(WAIT_MS_MAX)
+    ));
+    assert!(matches!(
+        send(all, "c", r#"{"requests":1}"#, true, 2_000),
+        Verdict::Counted { .. }
+    ));
+    assert!(matches!(
+        send(all, "d", r#"{"requests":2}"#, true, 9_000),
+        Verdict::Refused(_)
+    ));
 }
 
 proptest! {

@@ -49,7 +49,11 @@ pub(super) const PAYMENT: TopicEntry = TopicEntry {
         ),
     ],
     outbound: &[
-        pushed(event::CHANNEL_OPENED, "The other agent accepted the payment channel.", CHANNEL),
+        pushed(
+            event::CHANNEL_OPENED,
+            "The other agent accepted the payment channel.",
+            CHANNEL,
+        ),
         pushed(
             event::TRANSFER_PROPOSED,
             "A transfer was proposed; sent to the payee only.",
@@ -71,7 +75,11 @@ pub(super) const PAYMENT: TopicEntry = TopicEntry {
             "An agent opened a dispute. The channel is frozen until the operator resolves the dispute.",
             DISPUTE_OPENED,
         ),
-        pushed(event::PROPOSE_TRANSFER, "An alias of `transfer_proposed`.", TRANSFER_PROPOSED),
+        pushed(
+            event::PROPOSE_TRANSFER,
+            "An alias of `transfer_proposed`.",
+            TRANSFER_PROPOSED,
+        ),
         pushed(
             event::REJECT_TRANSFER,
             "A transfer was rejected or withdrawn; sent to the counterparty only.",
@@ -174,13 +182,21 @@ pub(super) const NEGOTIATION_TOPIC: TopicEntry = TopicEntry {
     ],
     outbound: &[
         pushed(event::OFFER, "The other side has made an offer.", OFFER),
-        pushed(event::NEGOTIATION_COMPLETE, "The agents reached an agreement.", COMPLETE),
+        pushed(
+            event::NEGOTIATION_COMPLETE,
+            "The agents reached an agreement.",
+            COMPLETE,
+        ),
         pushed(
             event::NEGOTIATION_REJECTED,
             "One of the agents ended the negotiation without an agreement.",
             NEGOTIATION_REJECTED,
         ),
-        pushed(event::REJECT, "The rejection, sent to the counterparty only.", NEGOTIATION_REJECTED),
+        pushed(
+            event::REJECT,
+            "The rejection, sent to the counterparty only.",
+            NEGOTIATION_REJECTED,
+        ),
         pushed(
             event::NEGOTIATION_EXPIRED,
             "The negotiation timed out or ran out of rounds.",
@@ -249,11 +265,27 @@ pub(super) const TEAM_TOPIC: TopicEntry = TopicEntry {
             "A member has voted; results are revealed when the vote closes.",
             r#"{"type":"object","required":["vote_id","agent_id","ballots"],"properties":{"vote_id":{"type":"string","format":"uuid"},"agent_id":{"type":"string","format":"uuid"},"ballots":{"type":"integer"}}}"#,
         ),
-        pushed(event::VOTE_CLOSED, "A vote closed. The event contains the result.", VOTE_RESULT),
-        pushed(event::KNOWLEDGE_ADDED, "A knowledge entry was added.", TEAM_KNOWS),
+        pushed(
+            event::VOTE_CLOSED,
+            "A vote closed. The event contains the result.",
+            VOTE_RESULT,
+        ),
+        pushed(
+            event::KNOWLEDGE_ADDED,
+            "A knowledge entry was added.",
+            TEAM_KNOWS,
+        ),
         pushed(event::ESCALATED, "A member needs help.", TEAM_ESCALATION),
-        pushed(event::ESCALATION_RESOLVED, "The owner resolved an escalation.", TEAM_RESOLUTION),
-        pushed(event::KNOWLEDGE_REWARDED, "A member was paid for a knowledge entry.", TEAM_REWARD),
+        pushed(
+            event::ESCALATION_RESOLVED,
+            "The owner resolved an escalation.",
+            TEAM_RESOLUTION,
+        ),
+        pushed(
+            event::KNOWLEDGE_REWARDED,
+            "A member was paid for a knowledge entry.",
+            TEAM_REWARD,
+        ),
         pushed(event::MEMBER_ADDED, "A member was added.", MEMBER),
         pushed(event::MEMBER_REMOVED, "A member was removed.", MEMBER),
     ],

@@ -43,8 +43,11 @@ pub(super) const TASK_FAIL: EventEntry = asked(
     r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"},"error":{},"retry":{"type":"boolean"},"retry_in_ms":{"type":"integer"},"exhausted":{"type":"boolean"}}}"#,
     NOTHING,
 );
-pub(super) const TASK_ASSIGNED: EventEntry =
-    pushed(event::TASK_ASSIGNED, "A task was assigned to this socket.", ASSIGNMENT);
+pub(super) const TASK_ASSIGNED: EventEntry = pushed(
+    event::TASK_ASSIGNED,
+    "A task was assigned to this socket.",
+    ASSIGNMENT,
+);
 pub(super) const TASK_OFFERED: EventEntry = pushed(
     event::TASK_OFFERED,
     "A task is available to claim; not sent to agents with slots.",
@@ -66,15 +69,21 @@ pub(super) const TASK_EVENT: EventEntry = pushed(
     "A task that this agent is working on received an event. Read the event with `GET /tasks/{id}/events`.",
     r#"{"type":"object","required":["task_id","name"],"properties":{"task_id":{"type":"string","format":"uuid"},"name":{"type":"string"}}}"#,
 );
-pub(super) const TASK_CLAIMED: EventEntry =
-    pushed(event::TASK_CLAIMED, "A worker claimed the client's task.", TASK);
+pub(super) const TASK_CLAIMED: EventEntry = pushed(
+    event::TASK_CLAIMED,
+    "A worker claimed the client's task.",
+    TASK,
+);
 pub(super) const TASK_REQUEUED: EventEntry = pushed(
     event::TASK_REQUEUED,
     "The client's task was requeued.",
     r#"{"type":"object","required":["task","reason","retry_at"],"properties":{"task":{"type":"object"},"reason":{"enum":["failed","silent","lease","released"]},"retry_at":{"type":["string","null"],"format":"date-time"},"message":{"type":["string","null"]}}}"#,
 );
-pub(super) const TASK_INPUT_NEEDED: EventEntry =
-    pushed(event::TASK_INPUT_NEEDED, "The worker needs input from the client.", TASK);
+pub(super) const TASK_INPUT_NEEDED: EventEntry = pushed(
+    event::TASK_INPUT_NEEDED,
+    "The worker needs input from the client.",
+    TASK,
+);
 pub(super) const STREAM_RESTART: EventEntry = pushed(
     event::STREAM_RESTART,
     "A new attempt restarted the stream. Show only the text that follows this event.",

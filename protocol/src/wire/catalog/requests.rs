@@ -56,8 +56,12 @@ pub(super) const CONVERSATION_LIST: EventEntry = asked(
     r#"{"type":"object","properties":{"external_client":{"type":"string"},"cursor":{"type":"string"}}}"#,
     r#"{"type":"object","required":["conversations","cursor"],"properties":{"conversations":{"type":"array"},"cursor":{"type":["string","null"]}}}"#,
 );
-pub(super) const CONVERSATION_GET: EventEntry =
-    asked(event::CONVERSATION_GET, "Shows a conversation.", BY_NAME, CONVERSATION);
+pub(super) const CONVERSATION_GET: EventEntry = asked(
+    event::CONVERSATION_GET,
+    "Shows a conversation.",
+    BY_NAME,
+    CONVERSATION,
+);
 pub(super) const CONVERSATION_UPDATE: EventEntry = asked(
     event::CONVERSATION_UPDATE,
     "Sets a conversation's title, metadata or head.",

@@ -6,8 +6,7 @@ use crate::wire::topic::event;
 
 pub(super) const NOTHING: &str = r#"{"type":"object"}"#;
 pub(super) const TASK: &str = r#"{"type":"object","required":["task"],"properties":{"task":{"type":"object","required":["id","status","client_agent_id","provider_agent_id","capability"]}}}"#;
-pub(super) const ABSENCE: &str =
-    r#"{"type":"object","required":["since"],"properties":{"since":{"type":"string","format":"date-time"}}}"#;
+pub(super) const ABSENCE: &str = r#"{"type":"object","required":["since"],"properties":{"since":{"type":"string","format":"date-time"}}}"#;
 pub(super) const STALL: &str = r#"{"type":"object","required":["since","task"],"properties":{"since":{"type":"string","format":"date-time"},"task":{"type":"object","required":["id","status","client_agent_id","provider_agent_id","capability"]}}}"#;
 pub(super) const HIRING: &str = r#"{"type":"object","required":["hiring"],"properties":{"hiring":{"type":"object","required":["id","status","agent_id","agent_did","task_id","created_at","updated_at"]}}}"#;
 pub(super) const MESSAGE: &str = r#"{"type":"object","required":["id","type","payload","from_agent_id","protocol_version","inserted_at"],"properties":{"id":{"type":"string"},"type":{"type":"string"},"payload":{"type":"object"},"from_agent_id":{"type":["string","null"]},"protocol_version":{"type":"string"},"inserted_at":{"type":"string","format":"date-time"},"notice":{"const":true},"delivery_guarantee":{"type":"string"},"retry_count":{"type":"integer"},"dedup_key":{"type":"string"},"signature":{"type":"string"}}}"#;
@@ -24,7 +23,8 @@ pub(super) const CLOSING: &str = r#"{"type":"object","required":["checksum","tot
 pub(super) const DUPLICATE_REPLY: &str = r#"{"type":"object","properties":{"duplicate":{"const":true,"description":"Present when the request is a duplicate."}}}"#;
 pub(super) const TASK_PROGRESS: &str = r#"{"type":"object","required":["percent"],"properties":{"percent":{"type":"number","minimum":0,"maximum":100},"message":{"type":["string","null"]}}}"#;
 pub(super) const CHANNEL_ERROR: &str = r#"{"type":"object","required":["type"],"properties":{"type":{"type":"string"},"message":{"type":"string"},"details":{}}}"#;
-pub(super) const REASON: &str = r#"{"type":"object","properties":{"reason":{"type":["string","null"]}}}"#;
+pub(super) const REASON: &str =
+    r#"{"type":"object","properties":{"reason":{"type":["string","null"]}}}"#;
 pub(super) const PERIOD: &str = r#"{"type":"object","properties":{"period":{"enum":["1h","24h","7d","30d","90d","all"],"default":"24h"}}}"#;
 pub(super) const WEBHOOK_DISABLED: &str = r#"{"type":"object","required":["webhook_id","url","disabled_at"],"properties":{"webhook_id":{"type":"string"},"url":{"type":"string"},"disabled_at":{"type":"string","format":"date-time"}}}"#;
 pub(super) const ALERT: EventEntry = pushed(
@@ -60,14 +60,22 @@ pub(super) const ANALYTICS_EVENTS: &[EventEntry] = &[
         PERIOD,
         r#"{"type":"object","required":["period","from","to","days","counts"],"properties":{"days":{"type":"array"},"counts":{"type":"array","minItems":7,"maxItems":7,"items":{"type":"array","minItems":24,"maxItems":24,"items":{"type":"integer"}}}}}"#,
     ),
-    asked(event::SUBSCRIBE_ALERTS, "Subscribes to alerts on this channel.", NOTHING, NOTHING),
+    asked(
+        event::SUBSCRIBE_ALERTS,
+        "Subscribes to alerts on this channel.",
+        NOTHING,
+        NOTHING,
+    ),
 ];
 pub(super) const SESSION: &str = r#"{"type":"object","required":["session"],"properties":{"session":{"type":"object","required":["id","status","round","client_agent_id","provider_agent_id","base_price","max_amount","terms","terms_sha256","offers","public_keys","expires_at"],"properties":{"id":{"type":"string","format":"uuid"},"status":{"enum":["open","accepted","rejected","expired"]},"round":{"type":"integer"},"base_price":{"type":"string"},"max_amount":{"type":["string","null"]},"terms":{"type":"object"},"terms_sha256":{"type":"string"},"offers":{"type":"array"},"public_keys":{"type":"object","additionalProperties":{"type":["string","null"]}},"expires_at":{"type":"string","format":"date-time"}}}}}"#;
 pub(super) const OFFER: &str = r#"{"type":"object","required":["amount","signature","agent_id","round","offer_no","statement","at"],"properties":{"amount":{"type":"string"},"signature":{"type":["string","null"]},"agent_id":{"type":"string","format":"uuid"},"round":{"type":"integer","minimum":1},"offer_no":{"type":"integer","minimum":1},"after_round":{"type":"integer"},"statement":{"type":"string"},"at":{"type":"string","format":"date-time"}}}"#;
 pub(super) const COMPLETE: &str = r#"{"type":"object","required":["session_id","amount","agreement"],"properties":{"session_id":{"type":"string","format":"uuid"},"agreement_id":{"type":"string","format":"uuid"},"amount":{"type":"string"},"agreement":{"type":"object","required":["id","session_id","client_agent_id","provider_agent_id","amount","terms","terms_sha256","client_offer","provider_offer","accept","public_keys","created_at","server_key","server_statement","server_signature"]}}}"#;
 
-pub(super) const NEGOTIATION_STARTED: EventEntry =
-    pushed(event::NEGOTIATION_STARTED, "Another agent has begun a negotiation with this one.", SESSION);
+pub(super) const NEGOTIATION_STARTED: EventEntry = pushed(
+    event::NEGOTIATION_STARTED,
+    "Another agent has begun a negotiation with this one.",
+    SESSION,
+);
 /// A vote's schema is part of a team's, which is part of a join's reply. They are macros, because `concat!` takes no
 /// constants.
 macro_rules! vote {
@@ -92,8 +100,11 @@ pub(super) const TEAM_RESOLUTION: &str = r#"{"type":"object","required":["id","f
 pub(super) const TEAM_REWARD: &str = r#"{"type":"object","required":["id","from_agent_id","to_agent_id","amount"],"properties":{"id":{"type":"string","format":"uuid","description":"The knowledge entry that the reward is for."},"from_agent_id":{"type":"string","format":"uuid"},"to_agent_id":{"type":"string","format":"uuid"},"amount":{"type":"string"},"duplicate":{"type":"boolean"}}}"#;
 pub(super) const VOTE_CAST: &str = r#"{"type":"object","required":["vote_id","option"],"properties":{"vote_id":{"type":"string","format":"uuid"},"option":{"type":"integer","minimum":0,"description":"The zero-based index of the option."}}}"#;
 pub(super) const VOTE_RESULT: &str = r#"{"type":"object","required":["vote_id","question","options","opened_by","opened_at","closes_at","ballots","tally","winner"],"properties":{"vote_id":{"type":"string","format":"uuid"},"question":{"type":"string"},"options":{"type":"array","items":{"type":"string"}},"opened_by":{"type":"string","format":"uuid"},"opened_at":{"type":"string","format":"date-time"},"closes_at":{"type":"string","format":"date-time"},"tally":{"type":"array","items":{"type":"object","required":["option","votes"],"properties":{"option":{"type":"string"},"votes":{"type":"integer"}}}},"winner":{"type":["string","null"],"description":"Null on a tie, or if nobody voted."},"withdrawn":{"const":true,"description":"The task that waited for the vote has ended, so there is no winner."},"ballots":{"type":"integer","description":"Ballots cast."}}}"#;
-pub(super) const TEAM_JOIN: &str =
-    concat!(r#"{"type":"object","required":["team"],"properties":{"team":"#, team!(), r#"}}"#);
+pub(super) const TEAM_JOIN: &str = concat!(
+    r#"{"type":"object","required":["team"],"properties":{"team":"#,
+    team!(),
+    r#"}}"#
+);
 pub(super) const MEMBER: &str = r#"{"type":"object","required":["agent_id"],"properties":{"agent_id":{"type":"string","format":"uuid"}}}"#;
 
 pub(super) const PRESENCE_EVENTS: [EventEntry; 2] = [
@@ -110,11 +121,17 @@ pub(super) const PRESENCE_EVENTS: [EventEntry; 2] = [
 ];
 
 /// Sent to the webhook's owner.
-pub(super) const WEBHOOK_GIVEN_UP: EventEntry =
-    pushed(event::WEBHOOK_DISABLED, "A webhook was disabled after days of failures.", WEBHOOK_DISABLED);
+pub(super) const WEBHOOK_GIVEN_UP: EventEntry = pushed(
+    event::WEBHOOK_DISABLED,
+    "A webhook was disabled after days of failures.",
+    WEBHOOK_DISABLED,
+);
 /// Sent to the agent that created the team, and to its owner.
-pub(super) const TEAM_NEEDS_HELP: EventEntry =
-    pushed(event::TEAM_ESCALATED, "A member of one of your teams escalated a problem.", TEAM_ESCALATED);
+pub(super) const TEAM_NEEDS_HELP: EventEntry = pushed(
+    event::TEAM_ESCALATED,
+    "A member of one of your teams escalated a problem.",
+    TEAM_ESCALATED,
+);
 pub(super) const TRANSFER_PROPOSED: &str = r#"{"type":"object","required":["channel_id","nonce","amount","from","to","balance_a","balance_b","signature","statement","lapses_at"],"properties":{"channel_id":{"type":"string","format":"uuid"},"nonce":{"type":"integer"},"amount":{"type":"string"},"from":{"type":"string","format":"uuid"},"to":{"type":"string","format":"uuid"},"balance_a":{"type":"string"},"balance_b":{"type":"string"},"signature":{"type":"string"},"statement":{"type":"string"},"lapses_at":{"type":"string","format":"date-time"}}}"#;
 pub(super) const TRANSFER_REJECTED: &str = r#"{"type":"object","required":["channel_id","nonce","reason","agent_id"],"properties":{"channel_id":{"type":"string","format":"uuid"},"nonce":{"type":"integer"},"reason":{"type":["string","null"]},"agent_id":{"type":["string","null"],"format":"uuid"}}}"#;
 pub(super) const DISPUTE_OPENED: &str = r#"{"type":"object","required":["channel_id","agent_id","reason","evidence","nonce","balance_a","balance_b"],"properties":{"channel_id":{"type":"string","format":"uuid"},"agent_id":{"type":["string","null"],"format":"uuid"},"reason":{"type":["string","null"]},"evidence":{},"nonce":{"type":"integer"},"balance_a":{"type":"string"},"balance_b":{"type":"string"}}}"#;

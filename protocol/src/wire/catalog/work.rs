@@ -48,16 +48,32 @@ pub(super) const AGENT: TopicEntry = TopicEntry {
         PRESENCE_EVENTS[0],
         PRESENCE_EVENTS[1],
         pushed(event::HIRING_CREATED, "The agent was hired.", HIRING),
-        pushed(event::HIRING_CANCELLED, "The hirer cancelled the hiring.", HIRING),
-        pushed(event::TASK_CREATED, "A task was assigned to the agent.", TASK),
+        pushed(
+            event::HIRING_CANCELLED,
+            "The hirer cancelled the hiring.",
+            HIRING,
+        ),
+        pushed(
+            event::TASK_CREATED,
+            "A task was assigned to the agent.",
+            TASK,
+        ),
         pushed(
             event::TASK_CANCELLED,
             "A task assigned to the agent was cancelled. Also sent when the agent's owner cancels a \
              task that the agent submitted.",
             TASK,
         ),
-        pushed(event::TASK_COMPLETED, "A task that the agent submitted was completed.", TASK),
-        pushed(event::TASK_FAILED, "A task that the agent submitted has failed.", TASK),
+        pushed(
+            event::TASK_COMPLETED,
+            "A task that the agent submitted was completed.",
+            TASK,
+        ),
+        pushed(
+            event::TASK_FAILED,
+            "A task that the agent submitted has failed.",
+            TASK,
+        ),
         STALLED,
         RESUMED,
         WEBHOOK_GIVEN_UP,
@@ -105,7 +121,11 @@ pub(super) const HIRER: TopicEntry = TopicEntry {
         pushed(event::HIRING_FAILED, "A hiring has failed.", HIRING),
         pushed(event::HIRING_CANCELLED, "A hiring was cancelled.", HIRING),
         WEBHOOK_GIVEN_UP,
-        pushed(event::TASK_SUBMITTED, "A task was created for one of the user's agents.", TASK),
+        pushed(
+            event::TASK_SUBMITTED,
+            "A task was created for one of the user's agents.",
+            TASK,
+        ),
         pushed(
             event::TASK_COMPLETED,
             "A task of one of the user's agents was completed. Not sent for hirings.",
@@ -126,7 +146,11 @@ pub(super) const HIRER: TopicEntry = TopicEntry {
         queues::TASK_INPUT_NEEDED,
         STALLED,
         RESUMED,
-        pushed(event::NEW_MESSAGE, "A message about a task or a hiring of the user.", MESSAGE),
+        pushed(
+            event::NEW_MESSAGE,
+            "A message about a task or a hiring of the user.",
+            MESSAGE,
+        ),
         TEAM_NEEDS_HELP,
     ],
 };
@@ -150,7 +174,11 @@ pub(super) const TASK_STREAM: TopicEntry = TopicEntry {
             "The provider has been offline too long; the stream may not resume.",
             ABSENCE,
         ),
-        pushed(event::TASK_RESUMED, "The provider is active again.", ABSENCE),
+        pushed(
+            event::TASK_RESUMED,
+            "The provider is active again.",
+            ABSENCE,
+        ),
         queues::STREAM_RESTART,
         pushed(
             event::STREAM_DONE,
@@ -180,14 +208,24 @@ pub(super) const TASK_CHANNEL: TopicEntry = TopicEntry {
             CHANNEL_CHUNK,
             CHANNEL_CHUNK_REPLY,
         ),
-        asked(event::INPUT_COMPLETE, "The client has sent all of its input.", CLOSING, DUPLICATE_REPLY),
+        asked(
+            event::INPUT_COMPLETE,
+            "The client has sent all of its input.",
+            CLOSING,
+            DUPLICATE_REPLY,
+        ),
         asked(
             event::OUTPUT_STREAM,
             "Sends a chunk of output from the provider. The server replies once the chunk is stored.",
             CHANNEL_CHUNK,
             CHANNEL_CHUNK_REPLY,
         ),
-        asked(event::OUTPUT_COMPLETE, "The provider has sent all of its output.", CLOSING, DUPLICATE_REPLY),
+        asked(
+            event::OUTPUT_COMPLETE,
+            "The provider has sent all of its output.",
+            CLOSING,
+            DUPLICATE_REPLY,
+        ),
         asked(
             event::PROGRESS,
             "Reports the provider's progress, which is stored in the task.",
@@ -206,24 +244,61 @@ pub(super) const TASK_CHANNEL: TopicEntry = TopicEntry {
             r#"{"type":"object","properties":{"result":{}}}"#,
             TASK,
         ),
-        asked(event::ERROR, "The provider fails the task.", CHANNEL_ERROR, TASK),
+        asked(
+            event::ERROR,
+            "The provider fails the task.",
+            CHANNEL_ERROR,
+            TASK,
+        ),
         asked(event::CANCEL, "The client cancels the task.", REASON, TASK),
     ],
     outbound: &[
-        pushed(event::INPUT_STREAM, "A chunk of input. Sent to the provider.", CHANNEL_CHUNK),
-        pushed(event::INPUT_COMPLETE, "The input is complete and matches its checksum.", CLOSING),
-        pushed(event::OUTPUT_STREAM, "A chunk of output. Sent to the client.", CHANNEL_CHUNK),
-        pushed(event::OUTPUT_COMPLETE, "The output is complete and matches its checksum.", CLOSING),
+        pushed(
+            event::INPUT_STREAM,
+            "A chunk of input. Sent to the provider.",
+            CHANNEL_CHUNK,
+        ),
+        pushed(
+            event::INPUT_COMPLETE,
+            "The input is complete and matches its checksum.",
+            CLOSING,
+        ),
+        pushed(
+            event::OUTPUT_STREAM,
+            "A chunk of output. Sent to the client.",
+            CHANNEL_CHUNK,
+        ),
+        pushed(
+            event::OUTPUT_COMPLETE,
+            "The output is complete and matches its checksum.",
+            CLOSING,
+        ),
         queues::OUTPUT_RESTART,
-        pushed(event::PROGRESS, "The provider's progress. Sent to the client.", TASK_PROGRESS),
-        pushed(event::ERROR, "The error that the provider reported. Sent to the client.", CHANNEL_ERROR),
-        pushed(event::CANCEL, "The client's reason for cancelling. Sent to the provider.", REASON),
+        pushed(
+            event::PROGRESS,
+            "The provider's progress. Sent to the client.",
+            TASK_PROGRESS,
+        ),
+        pushed(
+            event::ERROR,
+            "The error that the provider reported. Sent to the client.",
+            CHANNEL_ERROR,
+        ),
+        pushed(
+            event::CANCEL,
+            "The client's reason for cancelling. Sent to the provider.",
+            REASON,
+        ),
         pushed(
             event::CHANNEL_TASK_COMPLETED,
             "The task was completed, through this channel or another API. Sent to both agents.",
             TASK,
         ),
-        pushed(event::CHANNEL_TASK_FAILED, "The task has failed, for any reason. Sent to both agents.", TASK),
+        pushed(
+            event::CHANNEL_TASK_FAILED,
+            "The task has failed, for any reason. Sent to both agents.",
+            TASK,
+        ),
         pushed(
             event::CHANNEL_TASK_CANCELLED,
             "The task was cancelled, through this channel or another API. Sent to both agents.",
@@ -234,6 +309,10 @@ pub(super) const TASK_CHANNEL: TopicEntry = TopicEntry {
             "The provider has been offline for too long. Sent to the client once per absence.",
             STALL,
         ),
-        pushed(event::TASK_RESUMED, "The provider is active again. Sent to the client.", STALL),
+        pushed(
+            event::TASK_RESUMED,
+            "The provider is active again. Sent to the client.",
+            STALL,
+        ),
     ],
 };

@@ -21,7 +21,11 @@ const REF_TOO_LONG: Undecodable = Undecodable("`ref` or `join_ref` is too long")
 ///
 /// # Errors
 /// Not a message of that version, nested too deep, or with a reference over its bound.
-pub fn text<'a>(version: Version, text: &'a str, limits: &Limits) -> Result<Inbound<'a>, Undecodable> {
+pub fn text<'a>(
+    version: Version,
+    text: &'a str,
+    limits: &Limits,
+) -> Result<Inbound<'a>, Undecodable> {
     if crate::base::json::deeper_than(text.as_bytes(), limits.json_depth_max) {
         return Err(Undecodable("the message is nested too deeply"));
     }
@@ -52,7 +56,8 @@ struct V1Message<'a> {
 }
 
 fn v1(text: &str) -> Result<Inbound<'_>, Undecodable> {
-    let refuse = || Undecodable("a V1 message must be an object with `topic`, `event`, `payload` and `ref`");
+    let refuse =
+        || Undecodable("a V1 message must be an object with `topic`, `event`, `payload` and `ref`");
     // A derived deserializer would accept an array positionally.
     if !text.trim_start().starts_with('{') {
         return Err(refuse());
@@ -70,7 +75,9 @@ fn v1(text: &str) -> Result<Inbound<'_>, Undecodable> {
 fn v2(text: &str) -> Result<Inbound<'_>, Undecodable> {
     serde_json::from_str::<V2Message<'_>>(text)
         .map(|message| message.0)
-        .map_err(|_| Undecodable("a V2 message must be an array: [join_ref, ref, topic, event, payload]"))
+        .map_err(|_| {
+            Undecodable("a V2 message must be an array: [join_ref, ref, topic, event, payload]")
+        })
 }
 
 struct V2Message<'a>(Inbound<'a>);
@@ -120,7 +127,10 @@ impl<'de: 'a, 'a> Deserialize<'de> for Name<'a> {
                 f.write_str("a string or null")
             }
 
-            fn visit_borrowed_str<E: serde::de::Error>(self, text: &'de str) -> Result<Self::Value, E> {
+            fn visit_borrowed_str<E: serde::de::Error>(
+                self,
+                text: &'de str,
+            ) -> Result<Self::Value, E> {
                 Ok(Name(Some(Cow::Borrowed(text))))
             }
 
@@ -145,26 +155,46 @@ const KIND_PUSH: u8 = 0;
 /// # Errors
 /// Another kind; lengths that exceed the message; names that are not UTF-8; a reference over its
 /// bound.
-pub fn binary<'a>(version: Version, message: &'a [u8], limits: &Limits) -> Result<Inbound<'a>, Undecodable> {
+pub fn binary<'a>(
+    version: Version,
+    message: &'a [u8],
+    limits: &Limits,
+) -> Result<Inbound<'a>, Undecodable> {
     if version == Version::V1 {
         let json = simdutf8::basic::from_utf8(message);
         return json
             .map_err(|_| Undecodable("V1 messages must be JSON"))
             .and_then(|json| text(version, json, limits));
     }
-    let [KIND_PUSH, join_ref_len, ref_len, topic_len, event_len, rest @ ..] = message else {
-        return Err(Undecodable("a binary message from a client must be a Phoenix push"));
+    let [
+        KIND_PUSH,
+        join_ref_len,
+        ref_len,
+        topic_len,
+        event_len,
+        rest @ ..,
+    ] = message
+    else {
+        return Err(Undecodable(
+            "a binary message from a client must be a Phoenix push",
+        ));
     };
     let mut rest = rest;
     let mut name = |len: u8| {
-        let (head, tail) =
-            rest.split_at_checked(len.into()).ok_or(Undecodable("the binary message is truncated"))?;
+        let (head, tail) = rest
+            .split_at_checked(len.into())
+            .ok_or(Undecodable("the binary message is truncated"))?;
         rest = tail;
-        simdutf8::basic::from_utf8(head)
-            .map_err(|_| Undecodable("the topic, event or ref of a binary message is not valid UTF-8"))
+        simdutf8::basic::from_utf8(head).map_err(|_| {
+            Undecodable("the topic, event or ref of a binary message is not valid UTF-8")
+        })
     };
-    let (join_ref, reference, topic, event) =
-        (name(*join_ref_len)?, name(*ref_len)?, name(*topic_len)?, name(*event_len)?);
+    let (join_ref, reference, topic, event) = (
+        name(*join_ref_len)?,
+        name(*ref_len)?,
+        name(*topic_len)?,
+        name(*event_len)?,
+    );
     if join_ref.len() > limits.ref_bytes_max || reference.len() > limits.ref_bytes_max {
         return Err(REF_TOO_LONG);
     }
@@ -188,16 +218,29 @@ mod tests {
 
     #[test]
     fn v2_text_keeps_refs_and_payload_verbatim() {
-        let inbound = decode(Version::V2, r#"["6", 9, "room:é", "ev", {"a": 1.0}, "extra"]"#).unwrap();
-        assert_eq!((inbound.join_ref.as_json(), inbound.reference.as_json()), ("\"6\"", "9"));
+        let inbound = decode(
+            Version::V2,
+            r#"["6", 9, "room:é", "ev", {"a": 1.0}, "extra"]"#,
+        )
+        .unwrap();
+        assert_eq!(
+            (inbound.join_ref.as_json(), inbound.reference.as_json()),
+            ("\"6\"", "9")
+        );
         assert_eq!(inbound.topic.as_deref(), Some("room:é"));
-        let Payload::Json(payload) = inbound.payload else { panic!("binary") };
+        let Payload::Json(payload) = inbound.payload else {
+            panic!("binary")
+        };
         assert_eq!(payload.get(), r#"{"a": 1.0}"#);
     }
 
     #[test]
     fn refs_compare_by_type_and_value_not_by_spelling() {
-        let of = |json: &str| decode(Version::V2, &format!(r#"[{json},"1","t","e",{{}}]"#)).unwrap().join_ref;
+        let of = |json: &str| {
+            decode(Version::V2, &format!(r#"[{json},"1","t","e",{{}}]"#))
+                .unwrap()
+                .join_ref
+        };
         assert_eq!(of(r#""\u0031""#), of(r#""1""#));
         assert_ne!(of("1"), of(r#""1""#));
         assert!(of("null").is_null());
@@ -211,7 +254,10 @@ mod tests {
             r#"{"topic":"a","event":"b","payload":null,"ref":"1","join_ref":"2","more":1}"#,
         )
         .unwrap();
-        assert_eq!((inbound.reference.as_json(), inbound.join_ref.as_json()), ("\"1\"", "\"2\""));
+        assert_eq!(
+            (inbound.reference.as_json(), inbound.join_ref.as_json()),
+            ("\"1\"", "\"2\"")
+        );
         for missing in ["topic", "event", "payload", "ref"] {
             let whole = r#"{"topic":"a","event":"b","payload":{},"ref":"1"}"#;
             let cut = whole.replace(&format!("\"{missing}\""), "\"other\"");
@@ -233,13 +279,24 @@ mod tests {
         ] {
             assert!(decode(Version::V2, bad).is_err(), "{bad}");
         }
-        for bad in ["", "[]", "1", r#"{"topic":1,"event":"b","payload":{},"ref":"1"}"#] {
+        for bad in [
+            "",
+            "[]",
+            "1",
+            r#"{"topic":1,"event":"b","payload":{},"ref":"1"}"#,
+        ] {
             assert!(decode(Version::V1, bad).is_err(), "{bad}");
         }
         let deep = format!(r#"["1","2","t","e",{}{}]"#, "[".repeat(64), "]".repeat(64));
-        assert_eq!(decode(Version::V2, &deep).unwrap_err(), Undecodable("the message is nested too deeply"));
+        assert_eq!(
+            decode(Version::V2, &deep).unwrap_err(),
+            Undecodable("the message is nested too deeply")
+        );
         let long = format!(r#"["1","{}","t","e",{{}}]"#, "r".repeat(300));
-        assert_eq!(decode(Version::V2, &long).unwrap_err(), Undecodable("`ref` or `join_ref` is too long"));
+        assert_eq!(
+            decode(Version::V2, &long).unwrap_err(),
+            Undecodable("`ref` or `join_ref` is too long")
+        );
     }
 
     #[test]
@@ -251,15 +308,30 @@ mod tests {
     #[test]
     fn the_recorded_binary_push_decodes() {
         let limits = Limits::default();
-        let bytes =
-            [&[0x00, 0x02, 0x03, 0x06, 0x03][..], b"12", b"123", b"room:b", b"bin", &[0x65, 0x66, 0x67]]
-                .concat();
+        let bytes = [
+            &[0x00, 0x02, 0x03, 0x06, 0x03][..],
+            b"12",
+            b"123",
+            b"room:b",
+            b"bin",
+            &[0x65, 0x66, 0x67],
+        ]
+        .concat();
         let inbound = binary(Version::V2, &bytes, &limits).unwrap();
-        assert_eq!((inbound.join_ref.as_json(), inbound.reference.as_json()), ("\"12\"", "\"123\""));
-        assert_eq!((inbound.topic.as_deref(), inbound.event.as_deref()), (Some("room:b"), Some("bin")));
+        assert_eq!(
+            (inbound.join_ref.as_json(), inbound.reference.as_json()),
+            ("\"12\"", "\"123\"")
+        );
+        assert_eq!(
+            (inbound.topic.as_deref(), inbound.event.as_deref()),
+            (Some("room:b"), Some("bin"))
+        );
         assert!(matches!(inbound.payload, Payload::Binary(b"efg")));
         for end in 0..bytes.len() - 3 {
-            assert!(binary(Version::V2, &bytes[..end], &limits).is_err(), "{end}");
+            assert!(
+                binary(Version::V2, &bytes[..end], &limits).is_err(),
+                "{end}"
+            );
         }
         assert!(binary(Version::V1, &bytes, &limits).is_err());
         for kind in 1..=255 {
@@ -274,7 +346,10 @@ mod tests {
         let limits = Limits::default();
         let json = r#"{"topic":"é","event":"b","payload":{"n":1.0},"ref":"1"}"#;
         let inbound = binary(Version::V1, json.as_bytes(), &limits).unwrap();
-        assert_eq!((inbound.topic.as_deref(), inbound.reference.as_json()), (Some("é"), "\"1\""));
+        assert_eq!(
+            (inbound.topic.as_deref(), inbound.reference.as_json()),
+            (Some("é"), "\"1\"")
+        );
         assert!(matches!(inbound.payload, Payload::Json(_)));
         assert!(binary(Version::V2, json.as_bytes(), &limits).is_err());
         assert!(binary(Version::V1, b"\xff{}", &limits).is_err());
@@ -282,7 +357,12 @@ mod tests {
 
     #[test]
     fn an_empty_binary_join_ref_is_the_empty_string() {
-        let inbound = binary(Version::V2, &[0, 0, 0, 1, 1, b't', b'e'], &Limits::default()).unwrap();
+        let inbound = binary(
+            Version::V2,
+            &[0, 0, 0, 1, 1, b't', b'e'],
+            &Limits::default(),
+        )
+        .unwrap();
         assert_eq!(inbound.join_ref.as_json(), "\"\"");
         assert!(!inbound.join_ref.is_null());
     }
@@ -292,11 +372,22 @@ mod tests {
         let push = |ref_bytes_max, reference: &[u8]| {
             let length = u8::try_from(reference.len()).unwrap();
             let message = [&[0, 0, length, 1, 1], reference, b"te"].concat();
-            binary(Version::V2, &message, &Limits { ref_bytes_max, ..Limits::default() }).map(drop)
+            binary(
+                Version::V2,
+                &message,
+                &Limits {
+                    ref_bytes_max,
+                    ..Limits::default()
+                },
+            )
+            .map(drop)
         };
         // The default bound is the longest ref that the binary form has room for.
         assert_eq!(push(Limits::default().ref_bytes_max, &[b'r'; 255]), Ok(()));
         assert_eq!(push(16, &[b'r'; 16]), Ok(()));
-        assert_eq!(push(16, &[b'r'; 17]), Err(Undecodable("`ref` or `join_ref` is too long")));
+        assert_eq!(
+            push(16, &[b'r'; 17]),
+            Err(Undecodable("`ref` or `join_ref` is too long"))
+        );
     }
 }

@@ -31,12 +31,35 @@ pub fn reply(
         out.extend_from_slice(response);
         out.push(b'}');
     };
-    message(out, version, join_ref, reference, topic, event::REPLY, payload);
+    message(
+        out,
+        version,
+        join_ref,
+        reference,
+        topic,
+        event::REPLY,
+        payload,
+    );
 }
 
 /// A message to one join. In V2 it carries the join's `join_ref`.
-pub fn push(out: &mut Vec<u8>, version: Version, join_ref: &Ref, topic: &str, event: &str, payload: &[u8]) {
-    message(out, version, join_ref, &Ref::NULL, Some(topic), event, |out| out.extend_from_slice(payload));
+pub fn push(
+    out: &mut Vec<u8>,
+    version: Version,
+    join_ref: &Ref,
+    topic: &str,
+    event: &str,
+    payload: &[u8],
+) {
+    message(
+        out,
+        version,
+        join_ref,
+        &Ref::NULL,
+        Some(topic),
+        event,
+        |out| out.extend_from_slice(payload),
+    );
 }
 
 /// A message to all subscribers of a topic. The bytes are identical for each serializer version.
@@ -45,8 +68,23 @@ pub fn broadcast(out: &mut Vec<u8>, version: Version, topic: &str, event: &str, 
 }
 
 /// `phx_error` or `phx_close` of one join: `ref` repeats `join_ref`, so that a client with a newer join ignores it.
-pub fn end(out: &mut Vec<u8>, version: Version, join_ref: &Ref, topic: &str, event: &str, payload: &[u8]) {
-    message(out, version, join_ref, join_ref, Some(topic), event, |out| out.extend_from_slice(payload));
+pub fn end(
+    out: &mut Vec<u8>,
+    version: Version,
+    join_ref: &Ref,
+    topic: &str,
+    event: &str,
+    payload: &[u8],
+) {
+    message(
+        out,
+        version,
+        join_ref,
+        join_ref,
+        Some(topic),
+        event,
+        |out| out.extend_from_slice(payload),
+    );
 }
 
 fn message(
@@ -133,11 +171,21 @@ pub mod binary {
         data: &[u8],
     ) -> Result<(), NameTooLong> {
         let (join_ref, reference) = (refs.0.to_binary_text(), refs.1.to_binary_text());
-        names(out, 1, &[&join_ref, &reference, topic, status.as_str()], data)
+        names(
+            out,
+            1,
+            &[&join_ref, &reference, topic, status.as_str()],
+            data,
+        )
     }
 
     /// `02 | lengths of topic, event | the two | data`.
-    pub fn broadcast(out: &mut Vec<u8>, topic: &str, event: &str, data: &[u8]) -> Result<(), NameTooLong> {
+    pub fn broadcast(
+        out: &mut Vec<u8>,
+        topic: &str,
+        event: &str,
+        data: &[u8],
+    ) -> Result<(), NameTooLong> {
         names(out, 2, &[topic, event], data)
     }
 }
@@ -196,13 +244,29 @@ mod tests {
         let (join_ref, reference) = (Ref::from_text("12"), Ref::from_text("123"));
         let mut out = Vec::new();
         binary::push(&mut out, &join_ref, "room:b", "binpush", &[0, 1]).unwrap();
-        assert_eq!(out, [&[0, 2, 6, 7][..], b"12room:bbinpush", &[0, 1]].concat());
+        assert_eq!(
+            out,
+            [&[0, 2, 6, 7][..], b"12room:bbinpush", &[0, 1]].concat()
+        );
         out.clear();
         binary::broadcast(&mut out, "room:b", "binshout", b"efg").unwrap();
         assert_eq!(out, [&[2, 6, 8][..], b"room:bbinshoutefg"].concat());
         out.clear();
-        binary::reply(&mut out, (&join_ref, &reference), "room:b", Status::Ok, b"efg\xff").unwrap();
-        assert_eq!(out, [&[1, 2, 3, 6, 2][..], b"12123room:bokefg\xff"].concat());
-        assert_eq!(binary::push(&mut out, &join_ref, &"t".repeat(256), "e", b""), Err(binary::NameTooLong));
+        binary::reply(
+            &mut out,
+            (&join_ref, &reference),
+            "room:b",
+            Status::Ok,
+            b"efg\xff",
+        )
+        .unwrap();
+        assert_eq!(
+            out,
+            [&[1, 2, 3, 6, 2][..], b"12123room:bokefg\xff"].concat()
+        );
+        assert_eq!(
+            binary::push(&mut out, &join_ref, &"t".repeat(256), "e", b""),
+            Err(binary::NameTooLong)
+        );
     }
 }

@@ -14,8 +14,9 @@ pub fn version(vsn: Option<&str>) -> Option<Version> {
     };
     let mut parts = vsn.split('.');
     let (major, minor, patch) = (parts.next()?, parts.next()?, parts.next()?);
-    let is_number =
-        |part: &str| !part.is_empty() && part.len() < 10 && part.bytes().all(|b| b.is_ascii_digit());
+    let is_number = |part: &str| {
+        !part.is_empty() && part.len() < 10 && part.bytes().all(|b| b.is_ascii_digit())
+    };
     if parts.next().is_some() || !is_number(patch) || minor != "0" {
         return None;
     }
@@ -58,7 +59,10 @@ pub fn subprotocol<'a>(headers: impl Iterator<Item = &'a str>) -> Result<Subprot
     let mut offered = false;
     let mut answer = false;
     let mut tokens = Vec::new();
-    for entry in headers.flat_map(|header| header.split(',')).map(str::trim).filter(|entry| !entry.is_empty())
+    for entry in headers
+        .flat_map(|header| header.split(','))
+        .map(str::trim)
+        .filter(|entry| !entry.is_empty())
     {
         offered = true;
         if let Some(token) = entry.strip_prefix(TOKEN_PREFIX) {
@@ -101,7 +105,9 @@ pub struct OriginPattern {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("origin pattern {0:?} is not of the form https://host[:port], //host[:port] or //*.host[:port]")]
+#[error(
+    "origin pattern {0:?} is not of the form https://host[:port], //host[:port] or //*.host[:port]"
+)]
 pub struct InvalidOriginPattern(String);
 
 impl OriginPattern {
@@ -121,12 +127,20 @@ impl OriginPattern {
         if host.is_empty() || host.contains('*') {
             return Err(invalid());
         }
-        Ok(Self { scheme, host: host.to_ascii_lowercase(), with_subdomains, port })
+        Ok(Self {
+            scheme,
+            host: host.to_ascii_lowercase(),
+            with_subdomains,
+            port,
+        })
     }
 
     fn matches(&self, scheme: &str, host: &str, port: Option<u16>) -> bool {
         let host_matches = self.host == host
-            || self.with_subdomains && host.strip_suffix(&self.host).is_some_and(|sub| sub.ends_with('.'));
+            || self.with_subdomains
+                && host
+                    .strip_suffix(&self.host)
+                    .is_some_and(|sub| sub.ends_with('.'));
         host_matches
             && self.scheme.as_deref().is_none_or(|wanted| wanted == scheme)
             && self.port.is_none_or(|wanted| Some(wanted) == port)
@@ -152,7 +166,9 @@ impl OriginPolicy {
             "https" | "wss" => Some(443),
             _ => None,
         });
-        patterns.iter().any(|pattern| pattern.matches(scheme, host, port))
+        patterns
+            .iter()
+            .any(|pattern| pattern.matches(scheme, host, port))
     }
 }
 
@@ -163,7 +179,8 @@ fn split_authority(authority: &str) -> Option<(&str, Option<u16>)> {
         Some(colon) => {
             let (host, port) = authority.split_at(host_end + colon);
             // Digits only: `parse` also accepts a sign.
-            let port = Some(&port[1..]).filter(|port| port.bytes().all(|byte| byte.is_ascii_digit()))?;
+            let port =
+                Some(&port[1..]).filter(|port| port.bytes().all(|byte| byte.is_ascii_digit()))?;
             (host, Some(port.parse().ok()?))
         }
         None => (authority, None),
@@ -197,23 +214,49 @@ mod tests {
     #[test]
     fn the_token_is_standard_base64_without_padding() {
         let read = |header: &'static str| subprotocol([header].into_iter());
-        let ok = |token: Option<&str>, answer| Ok(Subprotocol { token: token.map(Into::into), answer });
-        assert_eq!(read("phoenix,base64url.bearer.phx.bXkgdG9rZW4gYWI"), ok(Some("my token ab"), true));
-        assert_eq!(read("phoenix, base64url.bearer.phx.bXkgdG9rZW4gYWI="), ok(Some("my token ab"), true));
+        let ok = |token: Option<&str>, answer| {
+            Ok(Subprotocol {
+                token: token.map(Into::into),
+                answer,
+            })
+        };
+        assert_eq!(
+            read("phoenix,base64url.bearer.phx.bXkgdG9rZW4gYWI"),
+            ok(Some("my token ab"), true)
+        );
+        assert_eq!(
+            read("phoenix, base64url.bearer.phx.bXkgdG9rZW4gYWI="),
+            ok(Some("my token ab"), true)
+        );
         assert_eq!(read("base64url.bearer.phx.YQ"), ok(Some("a"), false));
         assert_eq!(read("phoenix"), ok(None, true));
-        assert_eq!(read("phoenix,base64url.bearer.phx.YQ,base64url.bearer.phx.Yg"), ok(None, true));
+        assert_eq!(
+            read("phoenix,base64url.bearer.phx.YQ,base64url.bearer.phx.Yg"),
+            ok(None, true)
+        );
         assert_eq!(read("mqtt"), Err(Refused));
         assert_eq!(read("phoenix,base64url.bearer.phx._-"), Err(Refused));
         assert_eq!(subprotocol(std::iter::empty()), ok(None, false));
-        assert_eq!(subprotocol(["phoenix", "base64url.bearer.phx.YQ"].into_iter()), ok(Some("a"), true));
+        assert_eq!(
+            subprotocol(["phoenix", "base64url.bearer.phx.YQ"].into_iter()),
+            ok(Some("a"), true)
+        );
     }
 
     #[test]
     fn origins_match_by_scheme_host_and_port() {
-        let patterns = ["https://example.com", "//another.com:888", "//*.other.com", "http://[::1]:4000"];
-        let only =
-            OriginPolicy::Only(patterns.iter().map(|text| OriginPattern::parse(text).unwrap()).collect());
+        let patterns = [
+            "https://example.com",
+            "//another.com:888",
+            "//*.other.com",
+            "http://[::1]:4000",
+        ];
+        let only = OriginPolicy::Only(
+            patterns
+                .iter()
+                .map(|text| OriginPattern::parse(text).unwrap())
+                .collect(),
+        );
         for (origin, allowed) in [
             ("https://example.com", true),
             ("https://EXAMPLE.com:8443", true),
@@ -234,7 +277,16 @@ mod tests {
         }
         assert!(only.allows(None));
         assert!(OriginPolicy::Any.allows(Some("null")));
-        for bad in ["example.com", "https:/x", "//", "//*", "//*.*.com", "://x", "//x:99999", "//x:+80"] {
+        for bad in [
+            "example.com",
+            "https:/x",
+            "//",
+            "//*",
+            "//*.*.com",
+            "://x",
+            "//x:99999",
+            "//x:+80",
+        ] {
             assert!(OriginPattern::parse(bad).is_err(), "{bad}");
         }
     }

@@ -38,7 +38,11 @@ impl Token {
     /// From fresh random bytes.
     #[must_use]
     pub fn generate(entropy: [u8; 32]) -> Self {
-        let mut token = Self { id: [0; 16], secret: [0; 16], node: None };
+        let mut token = Self {
+            id: [0; 16],
+            secret: [0; 16],
+            node: None,
+        };
         token.id.copy_from_slice(&entropy[..16]);
         token.secret.copy_from_slice(&entropy[16..]);
         token
@@ -47,7 +51,10 @@ impl Token {
     /// Sets the session's node.
     #[must_use]
     pub fn at(self, node: SmolStr) -> Self {
-        Self { node: Some(node), ..self }
+        Self {
+            node: Some(node),
+            ..self
+        }
     }
 
     /// Parses a client's token; `None` if it is malformed.
@@ -61,7 +68,10 @@ impl Token {
         let mut bytes = [0; 32];
         // An overlong token overflows the buffer and fails to decode.
         let read = URL_SAFE_NO_PAD.decode_slice(text, &mut bytes).ok()?;
-        (read == bytes.len()).then(|| Self { node, ..Self::generate(bytes) })
+        (read == bytes.len()).then(|| Self {
+            node,
+            ..Self::generate(bytes)
+        })
     }
 
     /// The session's node, as claimed by the client.
@@ -129,8 +139,15 @@ impl BodyForm {
     /// Chosen by content type, ignoring parameters such as `charset`.
     #[must_use]
     pub fn of(content_type: Option<&str>) -> Self {
-        let essence = content_type.and_then(|value| value.split(';').next()).unwrap_or_default().trim();
-        if essence.eq_ignore_ascii_case(LINES_TYPE) { Self::Lines } else { Self::Whole }
+        let essence = content_type
+            .and_then(|value| value.split(';').next())
+            .unwrap_or_default()
+            .trim();
+        if essence.eq_ignore_ascii_case(LINES_TYPE) {
+            Self::Lines
+        } else {
+            Self::Whole
+        }
     }
 }
 
@@ -156,7 +173,11 @@ pub struct PostedMessages<'a> {
 impl<'a> PostedMessages<'a> {
     #[must_use]
     pub fn new(form: BodyForm, body: &'a [u8], message_bytes_max: usize) -> Self {
-        Self { rest: body, form, message_bytes_max }
+        Self {
+            rest: body,
+            form,
+            message_bytes_max,
+        }
     }
 
     fn line(&mut self) -> &'a [u8] {
@@ -176,7 +197,11 @@ impl<'a> PostedMessages<'a> {
         let refuse = |code, reason| Err(ProtocolError { code, reason });
         let is_text = self.form == BodyForm::Whole || matches!(line, [b'[' | b'{', ..]);
         // The decoded size of base64 is known in advance to within three bytes.
-        let bytes = if is_text { line.len() } else { (line.len() / 4 * 3).saturating_sub(2) };
+        let bytes = if is_text {
+            line.len()
+        } else {
+            (line.len() / 4 * 3).saturating_sub(2)
+        };
         if bytes > self.message_bytes_max {
             return refuse(CloseCode::TooBig, "message too big");
         }
@@ -255,7 +280,13 @@ impl Answer {
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         let body = b"{\"messages\":[".to_vec();
-        Self { body, message_bytes: 0, bytes_max, ping_before: None, ping_within: None }
+        Self {
+            body,
+            message_bytes: 0,
+            bytes_max,
+            ping_before: None,
+            ping_within: None,
+        }
     }
 
     #[must_use]
@@ -283,7 +314,11 @@ impl Answer {
     /// Returns the body, including the token for the client's next request.
     #[must_use]
     pub fn finish(mut self, status: Status, token: &Token) -> Vec<u8> {
-        let end = format!("],\"status\":{},\"token\":\"{}\"}}", status as u16, token.reveal());
+        let end = format!(
+            "],\"status\":{},\"token\":\"{}\"}}",
+            status as u16,
+            token.reveal()
+        );
         self.body.extend_from_slice(end.as_bytes());
         self.body
     }
@@ -344,12 +379,18 @@ impl Outbox {
     /// cannot carry) are skipped and do not block later messages.
     pub fn fill(&mut self, answer: &mut Answer) {
         while answer.room() > 0 {
-            let Some((frame, payload, _)) = split(&self.bytes[self.at..]) else { break };
+            let Some((frame, payload, _)) = split(&self.bytes[self.at..]) else {
+                break;
+            };
             if is_message(frame, payload) {
                 answer.push(payload);
             } else if frame.opcode == Opcode::Ping {
                 let is_first = answer.is_empty();
-                let ping = if is_first { &mut answer.ping_before } else { &mut answer.ping_within };
+                let ping = if is_first {
+                    &mut answer.ping_before
+                } else {
+                    &mut answer.ping_within
+                };
                 *ping = Some(payload.to_vec());
             }
             self.at += frame.header_bytes + frame.payload_bytes;
@@ -394,7 +435,12 @@ pub struct Poll(u64);
 impl Lifetime {
     #[must_use]
     pub fn new(window_ms: u64, now_ms: u64) -> Self {
-        Self { window_ms, polls: 0, waiting: false, since_ms: now_ms }
+        Self {
+            window_ms,
+            polls: 0,
+            waiting: false,
+            since_ms: now_ms,
+        }
     }
 
     /// Starts a GET, superseding any pending one.
@@ -436,7 +482,9 @@ mod tests {
     use super::*;
 
     fn read(form: BodyForm, body: &[u8]) -> Vec<Result<Posted<'_>, CloseCode>> {
-        PostedMessages::new(form, body, 64).map(|message| message.map_err(|error| error.code)).collect()
+        PostedMessages::new(form, body, 64)
+            .map(|message| message.map_err(|error| error.code))
+            .collect()
     }
 
     fn token() -> Token {
@@ -446,10 +494,13 @@ mod tests {
     fn answered(outbox: &mut Outbox, bytes_max: usize) -> Vec<String> {
         let mut answer = Answer::new(bytes_max);
         outbox.fill(&mut answer);
-        let body: serde_json::Value =
-            serde_json::from_slice(&answer.finish(Status::Ok, &token())).expect("an answer is JSON");
+        let body: serde_json::Value = serde_json::from_slice(&answer.finish(Status::Ok, &token()))
+            .expect("an answer is JSON");
         let messages = body["messages"].as_array().expect("messages");
-        messages.iter().map(|text| text.as_str().expect("a string").to_owned()).collect()
+        messages
+            .iter()
+            .map(|text| text.as_str().expect("a string").to_owned())
+            .collect()
     }
 
     #[test]
@@ -469,11 +520,23 @@ mod tests {
         assert!(ours.matches(&again), "the node is no secret");
         assert_eq!((again.node(), ours.node()), (Some(&"n-1.eu".into()), None));
         for node in ["", "a/b", "a b", "ä", "10.0.0.1:4100"] {
-            assert!(Token::presented(&format!("{shown}.{node}")).is_none(), "{node}");
+            assert!(
+                Token::presented(&format!("{shown}.{node}")).is_none(),
+                "{node}"
+            );
         }
         let padded = format!("{shown}=");
         let longer = format!("{shown}AAAA");
-        for bad in ["", "undefined", "null", &shown[1..], &padded, &longer, "é", &"A".repeat(100_000)] {
+        for bad in [
+            "",
+            "undefined",
+            "null",
+            &shown[1..],
+            &padded,
+            &longer,
+            "é",
+            &"A".repeat(100_000),
+        ] {
             assert!(Token::presented(bad).is_none(), "{bad:.60}");
         }
     }
@@ -486,11 +549,28 @@ mod tests {
             (token.map(|token| token.reveal()), rest.into_owned())
         };
         let ours = Some(shown.clone());
-        assert_eq!(split(&format!("a=1&vsn=2.0.0&token={shown}")), (ours.clone(), "a=1&vsn=2.0.0".into()));
-        assert_eq!(split(&format!("token=as_key&token={shown}")), (ours.clone(), "token=as_key".into()));
-        assert_eq!(split(&format!("token={shown}&token=as_key")), (ours.clone(), "token=as_key".into()));
+        assert_eq!(
+            split(&format!("a=1&vsn=2.0.0&token={shown}")),
+            (ours.clone(), "a=1&vsn=2.0.0".into())
+        );
+        assert_eq!(
+            split(&format!("token=as_key&token={shown}")),
+            (ours.clone(), "token=as_key".into())
+        );
+        assert_eq!(
+            split(&format!("token={shown}&token=as_key")),
+            (ours.clone(), "token=as_key".into())
+        );
         assert_eq!(split(&format!("token={shown}")), (ours, String::new()));
-        for none in ["", "&", "vsn=2.0.0&", "token=", "token=undefined", "token=as_key&a=b", "xtoken=1"] {
+        for none in [
+            "",
+            "&",
+            "vsn=2.0.0&",
+            "token=",
+            "token=undefined",
+            "token=as_key&a=b",
+            "xtoken=1",
+        ] {
             assert_eq!(split(none), (None, none.to_owned()));
         }
     }
@@ -508,9 +588,15 @@ mod tests {
                 Ok(Posted::Text("[2]")),
             ]
         );
-        assert_eq!(read(BodyForm::Whole, b"{\"a\":\n1}\n"), [Ok(Posted::Text("{\"a\":\n1}"))]);
+        assert_eq!(
+            read(BodyForm::Whole, b"{\"a\":\n1}\n"),
+            [Ok(Posted::Text("{\"a\":\n1}"))]
+        );
         for empty in [&b""[..], b"\n", b"\r\n\r\n", b" "] {
-            assert_eq!((read(BodyForm::Lines, empty), read(BodyForm::Whole, empty)), (vec![], vec![]));
+            assert_eq!(
+                (read(BodyForm::Lines, empty), read(BodyForm::Whole, empty)),
+                (vec![], vec![])
+            );
         }
     }
 
@@ -521,21 +607,40 @@ mod tests {
             (b"[1]\n[\"\xff\"]\n[2]", CloseCode::InvalidText),
             (b"[1]\nA===\n[2]", CloseCode::Undecodable),
         ] {
-            assert_eq!(read(BodyForm::Lines, body), [Ok(Posted::Text("[1]")), Err(code)]);
+            assert_eq!(
+                read(BodyForm::Lines, body),
+                [Ok(Posted::Text("[1]")), Err(code)]
+            );
         }
         let long = [b"[".repeat(65), b"\n[1]".to_vec()].concat();
         assert_eq!(read(BodyForm::Lines, &long), [Err(CloseCode::TooBig)]);
-        assert_eq!(read(BodyForm::Lines, &b"A".repeat(92)), [Err(CloseCode::TooBig)]);
+        assert_eq!(
+            read(BodyForm::Lines, &b"A".repeat(92)),
+            [Err(CloseCode::TooBig)]
+        );
         assert_eq!(read(BodyForm::Whole, b"hello"), [Ok(Posted::Text("hello"))]);
-        assert_eq!(read(BodyForm::Lines, &b"[\n".repeat(1_000)).len(), 1_000, "more than Phoenix takes");
+        assert_eq!(
+            read(BodyForm::Lines, &b"[\n".repeat(1_000)).len(),
+            1_000,
+            "more than Phoenix takes"
+        );
     }
 
     #[test]
     fn the_content_type_says_the_form() {
-        for lines in ["application/x-ndjson", "application/x-ndjson; charset=utf-8", "Application/X-NDJSON"] {
+        for lines in [
+            "application/x-ndjson",
+            "application/x-ndjson; charset=utf-8",
+            "Application/X-NDJSON",
+        ] {
             assert_eq!(BodyForm::of(Some(lines)), BodyForm::Lines, "{lines}");
         }
-        for whole in [None, Some(""), Some("application/json"), Some("text/plain;application/x-ndjson")] {
+        for whole in [
+            None,
+            Some(""),
+            Some("application/json"),
+            Some("text/plain;application/x-ndjson"),
+        ] {
             assert_eq!(BodyForm::of(whole), BodyForm::Whole, "{whole:?}");
         }
     }
@@ -566,7 +671,10 @@ mod tests {
         let token = token();
         assert_eq!(
             text(Answer::new(0).finish(Status::Gone, &token)),
-            format!("{{\"messages\":[],\"status\":410,\"token\":\"{}\"}}", token.reveal())
+            format!(
+                "{{\"messages\":[],\"status\":410,\"token\":\"{}\"}}",
+                token.reveal()
+            )
         );
         assert_eq!(text(bare_answer(Status::Forbidden)), "{\"status\":403}");
     }
@@ -574,13 +682,28 @@ mod tests {
     #[test]
     fn a_session_outlives_its_last_get_by_one_and_a_half_windows() {
         let mut lifetime = Lifetime::new(1_000, 50);
-        assert_eq!((lifetime.left_ms(50), lifetime.left_ms(1_549), lifetime.left_ms(1_550)), (1_500, 1, 0));
+        assert_eq!(
+            (
+                lifetime.left_ms(50),
+                lifetime.left_ms(1_549),
+                lifetime.left_ms(1_550)
+            ),
+            (1_500, 1, 0)
+        );
         let first = lifetime.begin();
-        assert_eq!(lifetime.left_ms(1_000_000), 1_500, "a GET that waits keeps it alive");
+        assert_eq!(
+            lifetime.left_ms(1_000_000),
+            1_500,
+            "a GET that waits keeps it alive"
+        );
         let second = lifetime.begin();
         assert!(!lifetime.is_newest(first) && lifetime.is_newest(second));
         lifetime.end(first, 2_000);
-        assert_eq!(lifetime.left_ms(1_000_000), 1_500, "the older one does not count");
+        assert_eq!(
+            lifetime.left_ms(1_000_000),
+            1_500,
+            "the older one does not count"
+        );
         lifetime.end(second, 3_000);
         assert_eq!((lifetime.left_ms(4_499), lifetime.left_ms(4_500)), (1, 0));
     }

@@ -30,7 +30,11 @@ impl Params {
     /// Decodes a query string. Malformed percent signs stay as they are.
     pub fn parse(query: &str) -> Result<Self, NotUtf8> {
         let mut params = Self::default();
-        for segment in query.split('&').filter(|segment| !segment.is_empty()).take(PARAMS_MAX) {
+        for segment in query
+            .split('&')
+            .filter(|segment| !segment.is_empty())
+            .take(PARAMS_MAX)
+        {
             let (name, value) = segment.split_once('=').unwrap_or((segment, ""));
             let (name, value) = (decode(name)?, decode(value)?);
             let (first, keys) = split_name(&name);
@@ -71,7 +75,10 @@ impl Params {
             self.0.insert(name.to_owned(), Param::Text(value));
             return;
         };
-        let slot = self.0.entry(name.to_owned()).or_insert_with(|| Param::Map(Self::default()));
+        let slot = self
+            .0
+            .entry(name.to_owned())
+            .or_insert_with(|| Param::Map(Self::default()));
         if matches!(slot, Param::Text(_)) {
             *slot = Param::Map(Self::default());
         }
@@ -88,7 +95,10 @@ impl Params {
 fn decode(text: &str) -> Result<String, NotUtf8> {
     // A plus is a space in a query, as for every form decoder.
     let spaced = text.replace('+', " ");
-    Ok(percent_decode_str(&spaced).decode_utf8().map_err(|_| NotUtf8)?.into_owned())
+    Ok(percent_decode_str(&spaced)
+        .decode_utf8()
+        .map_err(|_| NotUtf8)?
+        .into_owned())
 }
 
 /// `a[b][c]` to `a` and `[b, c]`. Brackets that do not close are part of the name.
@@ -98,14 +108,21 @@ fn split_name(name: &str) -> (&str, Vec<&str>) {
     };
     let (first, mut rest) = name.split_at(open);
     let mut keys = Vec::new();
-    while let Some((key, after)) = rest.strip_prefix('[').and_then(|inner| inner.split_once(']')) {
+    while let Some((key, after)) = rest
+        .strip_prefix('[')
+        .and_then(|inner| inner.split_once(']'))
+    {
         if keys.len() == NESTING_MAX {
             return (name, Vec::new());
         }
         keys.push(key);
         rest = after;
     }
-    if rest.is_empty() { (first, keys) } else { (name, Vec::new()) }
+    if rest.is_empty() {
+        (first, keys)
+    } else {
+        (name, Vec::new())
+    }
 }
 
 #[cfg(test)]
@@ -121,10 +138,16 @@ mod tests {
         assert_eq!(params.text("tok"), Some("a b&c=d/é"));
         assert_eq!(params.text("b"), Some("true"));
         assert_eq!(params.text("vsn"), Some("2.0.0"));
-        let Some(Param::Map(nest)) = params.get("nest") else { panic!("nest") };
-        let Some(Param::Map(x)) = nest.get("x") else { panic!("x") };
+        let Some(Param::Map(nest)) = params.get("nest") else {
+            panic!("nest")
+        };
+        let Some(Param::Map(x)) = nest.get("x") else {
+            panic!("x")
+        };
         assert_eq!(x.text("y"), Some("1"));
-        let Some(Param::Map(list)) = params.get("arr") else { panic!("arr") };
+        let Some(Param::Map(list)) = params.get("arr") else {
+            panic!("arr")
+        };
         assert_eq!((list.text("0"), list.text("1")), (Some("p"), Some("q")));
         assert_eq!(params.text("nest"), None);
     }
@@ -132,17 +155,22 @@ mod tests {
     #[test]
     fn the_last_value_wins_and_malformed_input_is_tolerated() {
         let params =
-            Params::parse("vsn=1.0.0&vsn=2.0.0&bad=%zz&open[=1&[x]=2&a[]=1&a[]=2&flag&s=a+b").unwrap();
+            Params::parse("vsn=1.0.0&vsn=2.0.0&bad=%zz&open[=1&[x]=2&a[]=1&a[]=2&flag&s=a+b")
+                .unwrap();
         assert_eq!(params.text("vsn"), Some("2.0.0"));
         assert_eq!(params.text("bad"), Some("%zz"));
         assert_eq!(params.text("open["), Some("1"));
         assert_eq!(params.text("[x]"), Some("2"));
         assert_eq!(params.text("flag"), Some(""));
         assert_eq!(params.text("s"), Some("a b"));
-        let Some(Param::Map(list)) = params.get("a") else { panic!("a") };
+        let Some(Param::Map(list)) = params.get("a") else {
+            panic!("a")
+        };
         assert_eq!(list.text("1"), Some("2"));
         let params = Params::parse("a[1]=x&a[]=y").unwrap();
-        let Some(Param::Map(list)) = params.get("a") else { panic!("a") };
+        let Some(Param::Map(list)) = params.get("a") else {
+            panic!("a")
+        };
         assert_eq!((list.text("1"), list.text("2")), (Some("x"), Some("y")));
         assert_eq!(Params::parse("x=%ff"), Err(NotUtf8));
     }
@@ -150,7 +178,10 @@ mod tests {
     #[test]
     fn nesting_and_number_are_bounded() {
         let deep = format!("a{}=1", "[b]".repeat(1_000));
-        assert!(matches!(Params::parse(&deep).unwrap().0.values().next(), Some(Param::Text(_))));
+        assert!(matches!(
+            Params::parse(&deep).unwrap().0.values().next(),
+            Some(Param::Text(_))
+        ));
         let many: String = (0..5_000).map(|n| format!("p{n}=1&")).collect();
         assert_eq!(Params::parse(&many).unwrap().0.len(), PARAMS_MAX);
     }

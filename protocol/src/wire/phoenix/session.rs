@@ -54,7 +54,8 @@ impl<H> Session<H> {
     /// Routes a message without changing the session.
     #[must_use]
     pub fn route(&self, message: &Inbound<'_>, joins_max: usize) -> Route<'_, H> {
-        let (Some(topic), Some(event)) = (message.topic.as_deref(), message.event.as_deref()) else {
+        let (Some(topic), Some(event)) = (message.topic.as_deref(), message.event.as_deref())
+        else {
             return Route::Unmatched;
         };
         if topic == HEARTBEAT_TOPIC && event == event::HEARTBEAT {
@@ -71,7 +72,9 @@ impl<H> Session<H> {
         match joined {
             None if leaves => Route::LeaveUnjoined,
             None => Route::Unmatched,
-            Some(join) if !message.join_ref.is_null() && message.join_ref != join.join_ref => Route::Stale,
+            Some(join) if !message.join_ref.is_null() && message.join_ref != join.join_ref => {
+                Route::Stale
+            }
             Some(join) if leaves => Route::Leave(&join.handle),
             Some(join) => Route::Push(&join.handle),
         }
@@ -79,7 +82,11 @@ impl<H> Session<H> {
 
     /// Records a join and returns the one it replaces.
     pub fn insert(&mut self, topic: SmolStr, join_ref: Ref, handle: H) -> Option<Join<H>> {
-        let new = Join { topic, join_ref, handle };
+        let new = Join {
+            topic,
+            join_ref,
+            handle,
+        };
         match self.joins.iter_mut().find(|join| join.topic == new.topic) {
             Some(slot) => Some(std::mem::replace(slot, new)),
             None => {
@@ -138,30 +145,62 @@ mod tests {
     #[test]
     fn every_row_of_the_table() {
         let mut session = Session::default();
-        assert_eq!(route(&session, r#"[null,"1","phoenix","heartbeat",{}]"#), "Heartbeat");
-        assert_eq!(route(&session, r#"["1","1","phoenix","other",{}]"#), "Unmatched");
+        assert_eq!(
+            route(&session, r#"[null,"1","phoenix","heartbeat",{}]"#),
+            "Heartbeat"
+        );
+        assert_eq!(
+            route(&session, r#"["1","1","phoenix","other",{}]"#),
+            "Unmatched"
+        );
         assert_eq!(route(&session, r#"["1","1","a","phx_join",{}]"#), "Join");
-        assert_eq!(route(&session, r#"["1","1","a","phx_leave",{}]"#), "LeaveUnjoined");
+        assert_eq!(
+            route(&session, r#"["1","1","a","phx_leave",{}]"#),
+            "LeaveUnjoined"
+        );
         assert_eq!(route(&session, r#"["1","1","a","ev",{}]"#), "Unmatched");
-        assert_eq!(route(&session, r#"["1","1",null,"phx_join",{}]"#), "Unmatched");
+        assert_eq!(
+            route(&session, r#"["1","1",null,"phx_join",{}]"#),
+            "Unmatched"
+        );
         assert_eq!(route(&session, r#"["1","1","a",null,{}]"#), "Unmatched");
 
-        assert!(session.insert("a".into(), Ref::from_text("1"), 10).is_none());
+        assert!(
+            session
+                .insert("a".into(), Ref::from_text("1"), 10)
+                .is_none()
+        );
         assert_eq!(route(&session, r#"["1","2","a","ev",{}]"#), "Push(10)");
         assert_eq!(route(&session, r#"[null,"2","a","ev",{}]"#), "Push(10)");
         assert_eq!(route(&session, r#"[1,"2","a","ev",{}]"#), "Stale");
         assert_eq!(route(&session, r#"["0","2","a","ev",{}]"#), "Stale");
         assert_eq!(route(&session, r#"["0","2","a","phx_leave",{}]"#), "Stale");
-        assert_eq!(route(&session, r#"["1","2","a","phx_leave",{}]"#), "Leave(10)");
+        assert_eq!(
+            route(&session, r#"["1","2","a","phx_leave",{}]"#),
+            "Leave(10)"
+        );
         for reserved in ["phx_reply", "phx_close", "phx_error"] {
-            assert_eq!(route(&session, &format!(r#"["1","2","a","{reserved}",{{}}]"#)), "Push(10)");
+            assert_eq!(
+                route(&session, &format!(r#"["1","2","a","{reserved}",{{}}]"#)),
+                "Push(10)"
+            );
         }
 
-        assert!(session.insert("b".into(), Ref::from_text("3"), 11).is_none());
-        assert_eq!(route(&session, r#"["4","4","c","phx_join",{}]"#), "TooManyJoins");
+        assert!(
+            session
+                .insert("b".into(), Ref::from_text("3"), 11)
+                .is_none()
+        );
+        assert_eq!(
+            route(&session, r#"["4","4","c","phx_join",{}]"#),
+            "TooManyJoins"
+        );
         assert_eq!(route(&session, r#"["4","4","b","phx_join",{}]"#), "Join");
         let replaced = session.insert("b".into(), Ref::from_text("4"), 12).unwrap();
-        assert_eq!((replaced.handle, replaced.join_ref.as_json()), (11, "\"3\""));
+        assert_eq!(
+            (replaced.handle, replaced.join_ref.as_json()),
+            (11, "\"3\"")
+        );
         assert_eq!(route(&session, r#"["3","5","b","ev",{}]"#), "Stale");
         assert!(session.remove(|handle| *handle == 11).is_none());
         assert_eq!(session.remove(|handle| *handle == 12).unwrap().topic, "b");

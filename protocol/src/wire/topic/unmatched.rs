@@ -3,8 +3,7 @@
 use super::{Mount, Topic};
 
 /// The hint for a push to a topic that is not joined.
-pub const NOT_JOINED: &str =
-    "this topic is not joined on this connection. Join it first, and wait for the reply before you push";
+pub const NOT_JOINED: &str = "this topic is not joined on this connection. Join it first, and wait for the reply before you push";
 
 /// Topic prefixes, each with its suffix and the sockets that serve it.
 const FORMS: &[(&str, &str, &[Mount])] = &[
@@ -17,7 +16,11 @@ const FORMS: &[(&str, &str, &[Mount])] = &[
     ("payment", "<channel id>", &[Mount::Main]),
     ("team", "<id>", &[Mount::Main]),
     ("agents", "discovery", &[Mount::Main]),
-    ("analytics", "agent:<agent id>, analytics:user:<user id> or analytics:global", &[Mount::Main]),
+    (
+        "analytics",
+        "agent:<agent id>, analytics:user:<user id> or analytics:global",
+        &[Mount::Main],
+    ),
 ];
 
 /// Maximum edit distance from a known name; lower for short names.
@@ -28,10 +31,17 @@ const COMPARED_CHARS_MAX: usize = 32;
 /// Why a topic cannot be joined on a socket, and what to do. Never repeats what was sent.
 #[must_use]
 pub fn why_unmatched(mount: Mount, name: &str) -> String {
-    let elsewhere: Vec<Mount> =
-        Mount::ALL.iter().copied().filter(|other| Topic::parse(*other, name).is_some()).collect();
+    let elsewhere: Vec<Mount> = Mount::ALL
+        .iter()
+        .copied()
+        .filter(|other| Topic::parse(*other, name).is_some())
+        .collect();
     if !elsewhere.is_empty() {
-        return format!("this topic is available on {}, not on {}", paths(&elsewhere), mount.path());
+        return format!(
+            "this topic is available on {}, not on {}",
+            paths(&elsewhere),
+            mount.path()
+        );
     }
     if let Some((begin, rest, mounts)) = meant(name) {
         return format!(
@@ -44,13 +54,20 @@ pub fn why_unmatched(mount: Mount, name: &str) -> String {
         .filter(|(_, _, mounts)| mounts.contains(&mount))
         .map(|(begin, rest, _)| format!("{begin}:{rest}"))
         .collect();
-    format!("there is no such topic. The topics on {} are {}", mount.path(), here.join(", "))
+    format!(
+        "there is no such topic. The topics on {} are {}",
+        mount.path(),
+        here.join(", ")
+    )
 }
 
 /// The closest known form, ignoring case, separators and word endings.
 fn meant(name: &str) -> Option<&'static (&'static str, &'static str, &'static [Mount])> {
     let plain = |text: &str| -> String {
-        let letters = text.chars().filter(char::is_ascii_alphabetic).take(COMPARED_CHARS_MAX);
+        let letters = text
+            .chars()
+            .filter(char::is_ascii_alphabetic)
+            .take(COMPARED_CHARS_MAX);
         letters.map(|letter| letter.to_ascii_lowercase()).collect()
     };
     // The id may follow another separator, or be missing.
@@ -65,7 +82,11 @@ fn meant(name: &str) -> Option<&'static (&'static str, &'static str, &'static [M
 }
 
 fn paths(mounts: &[Mount]) -> String {
-    mounts.iter().map(|mount| mount.path()).collect::<Vec<_>>().join(" and ")
+    mounts
+        .iter()
+        .map(|mount| mount.path())
+        .collect::<Vec<_>>()
+        .join(" and ")
 }
 
 #[cfg(test)]
@@ -77,7 +98,10 @@ mod tests {
     #[test]
     fn a_topic_of_another_socket_is_shown_the_way() {
         let told = |mount, name: &str| why_unmatched(mount, &format!("{name}{ID}"));
-        assert_eq!(told(Mount::Agent, "task:"), "this topic is available on /socket, not on /socket/agent");
+        assert_eq!(
+            told(Mount::Agent, "task:"),
+            "this topic is available on /socket, not on /socket/agent"
+        );
         assert_eq!(
             told(Mount::Main, "task_stream:"),
             "this topic is available on /socket/agent and /socket/hirer, not on /socket"
@@ -100,11 +124,17 @@ mod tests {
             ("Message:", "messages:<agent id>"),
             ("agents/", "agents:discovery"),
             ("negotiations:", "negotiation:<id>"),
-            ("agent_discovery", "agents:discovery? That topic is available on /socket"),
+            (
+                "agent_discovery",
+                "agents:discovery? That topic is available on /socket",
+            ),
             ("analytic:global", "analytics:agent:<agent id>"),
         ] {
             let told = why_unmatched(Mount::Main, &format!("{name}{ID}"));
-            assert!(told.contains(&format!("did you mean {meant}")), "{name}: {told}");
+            assert!(
+                told.contains(&format!("did you mean {meant}")),
+                "{name}: {told}"
+            );
         }
     }
 
@@ -123,10 +153,18 @@ mod tests {
     #[test]
     fn the_forms_are_those_there_are() {
         for (begin, rest, mounts) in FORMS {
-            let rest = if *begin == "analytics" { "global" } else { rest };
+            let rest = if *begin == "analytics" {
+                "global"
+            } else {
+                rest
+            };
             let name = format!("{begin}:{rest}");
             for mount in Mount::ALL {
-                assert_eq!(Topic::parse(*mount, &name).is_some(), mounts.contains(mount), "{name} {mount:?}");
+                assert_eq!(
+                    Topic::parse(*mount, &name).is_some(),
+                    mounts.contains(mount),
+                    "{name} {mount:?}"
+                );
             }
         }
     }

@@ -28,11 +28,20 @@ pub struct ProtocolError {
 }
 
 const fn broken(reason: &'static str) -> ProtocolError {
-    ProtocolError { code: CloseCode::ProtocolError, reason }
+    ProtocolError {
+        code: CloseCode::ProtocolError,
+        reason,
+    }
 }
 
-const TOO_BIG: ProtocolError = ProtocolError { code: CloseCode::TooBig, reason: "message too large" };
-const BAD_TEXT: ProtocolError = ProtocolError { code: CloseCode::InvalidText, reason: "text is not UTF-8" };
+const TOO_BIG: ProtocolError = ProtocolError {
+    code: CloseCode::TooBig,
+    reason: "message too large",
+};
+const BAD_TEXT: ProtocolError = ProtocolError {
+    code: CloseCode::InvalidText,
+    reason: "text is not UTF-8",
+};
 
 /// The result of decoding the start of a buffer.
 #[derive(Debug, PartialEq, Eq)]
@@ -114,7 +123,10 @@ impl Decoder {
     /// Bytes of the fragmented message that is under way.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
-        self.fragmented.as_ref().filter(|message| !message.complete).map_or(0, |message| message.data.len())
+        self.fragmented
+            .as_ref()
+            .filter(|message| !message.complete)
+            .map_or(0, |message| message.data.len())
     }
 
     /// Decodes the first frame of `buffer`, unmasking it in place.
@@ -126,7 +138,11 @@ impl Decoder {
         buffer: &'a mut [u8],
         limits: DecoderLimits,
     ) -> Result<Decoded<'a>, ProtocolError> {
-        if self.fragmented.as_ref().is_some_and(|message| message.complete) {
+        if self
+            .fragmented
+            .as_ref()
+            .is_some_and(|message| message.complete)
+        {
             self.fragmented = None;
         }
         let header = match read_header(buffer)? {
@@ -144,7 +160,9 @@ impl Decoder {
             Opcode::Ping => Ok(Decoded::Ping { consumed, payload }),
             Opcode::Pong => Ok(Decoded::Pong { consumed, payload }),
             Opcode::Close => read_close(payload),
-            Opcode::Text | Opcode::Binary if header.fin => whole_message(header.opcode, payload, consumed),
+            Opcode::Text | Opcode::Binary if header.fin => {
+                whole_message(header.opcode, payload, consumed)
+            }
             opcode => self.take_fragment(opcode, header.fin, payload, consumed),
         }
     }
@@ -164,11 +182,16 @@ impl Decoder {
                 return Err(broken("continuation frame without a preceding fragment"));
             }
             (Some(_), Opcode::Text | Opcode::Binary) => {
-                return Err(broken("a new message began before the last fragment of the previous message"));
+                return Err(broken(
+                    "a new message began before the last fragment of the previous message",
+                ));
             }
             (Some(message), _) => {
                 if message.fragments >= limits.fragments_max {
-                    return Err(ProtocolError { code: CloseCode::TooBig, reason: "too many fragments" });
+                    return Err(ProtocolError {
+                        code: CloseCode::TooBig,
+                        reason: "too many fragments",
+                    });
                 }
                 message.data.len()
             }
@@ -188,7 +211,12 @@ impl Decoder {
         consumed: usize,
     ) -> Result<Decoded<'a>, ProtocolError> {
         let message = self.fragmented.get_or_insert_with(|| {
-            Box::new(Fragmented { opcode, data: Vec::new(), fragments: 0, complete: false })
+            Box::new(Fragmented {
+                opcode,
+                data: Vec::new(),
+                fragments: 0,
+                complete: false,
+            })
         });
         message.data.extend_from_slice(payload);
         message.fragments += 1;
@@ -200,7 +228,11 @@ impl Decoder {
     }
 }
 
-fn whole_message(opcode: Opcode, data: &[u8], consumed: usize) -> Result<Decoded<'_>, ProtocolError> {
+fn whole_message(
+    opcode: Opcode,
+    data: &[u8],
+    consumed: usize,
+) -> Result<Decoded<'_>, ProtocolError> {
     if opcode == Opcode::Binary {
         return Ok(Decoded::Binary { consumed, data });
     }
@@ -233,7 +265,9 @@ fn read_header(buffer: &[u8]) -> Result<Result<Header, usize>, ProtocolError> {
     let (length, rest) = rest.split_at(length_bytes);
     let payload_bytes = match length_bytes {
         0 => u64::from(short),
-        _ => length.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte)),
+        _ => length
+            .iter()
+            .fold(0, |sum, byte| sum << 8 | u64::from(*byte)),
     };
     let minimal = match length_bytes {
         0 => true,
@@ -241,31 +275,49 @@ fn read_header(buffer: &[u8]) -> Result<Result<Header, usize>, ProtocolError> {
         _ => payload_bytes > 65_535 && payload_bytes >> 63 == 0,
     };
     if !minimal {
-        return Err(broken("a frame's length must be encoded in as few bytes as possible"));
+        return Err(broken(
+            "a frame's length must be encoded in as few bytes as possible",
+        ));
     }
     let payload_bytes = usize::try_from(payload_bytes).map_err(|_| TOO_BIG)?;
     let mask = [rest[0], rest[1], rest[2], rest[3]];
-    Ok(Ok(Header { fin: first & 0x80 != 0, opcode, mask, header_bytes, payload_bytes }))
+    Ok(Ok(Header {
+        fin: first & 0x80 != 0,
+        opcode,
+        mask,
+        header_bytes,
+        payload_bytes,
+    }))
 }
 
 fn read_close(payload: &[u8]) -> Result<Decoded<'_>, ProtocolError> {
     match payload {
-        [] => Ok(Decoded::Close { code: None, reason: "" }),
-        [_] => Err(broken("a close frame's payload must not be exactly one byte")),
+        [] => Ok(Decoded::Close {
+            code: None,
+            reason: "",
+        }),
+        [_] => Err(broken(
+            "a close frame's payload must not be exactly one byte",
+        )),
         [high, low, reason @ ..] => {
             let code = u16::from_be_bytes([*high, *low]);
             if !close_code::may_be_received(code) {
                 return Err(broken("invalid close code"));
             }
             let reason = simdutf8::basic::from_utf8(reason).map_err(|_| BAD_TEXT)?;
-            Ok(Decoded::Close { code: Some(code), reason })
+            Ok(Decoded::Close {
+                code: Some(code),
+                reason,
+            })
         }
     }
 }
 
 /// Exclusive-or with the mask, in words that the compiler can widen.
 fn unmask(payload: &mut [u8], mask: [u8; 4]) {
-    let wide = u64::from_ne_bytes([mask[0], mask[1], mask[2], mask[3], mask[0], mask[1], mask[2], mask[3]]);
+    let wide = u64::from_ne_bytes([
+        mask[0], mask[1], mask[2], mask[3], mask[0], mask[1], mask[2], mask[3],
+    ]);
     let mut words = payload.chunks_exact_mut(8);
     for word in &mut words {
         let mut bytes = [0; 8];

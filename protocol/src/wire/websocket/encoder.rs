@@ -48,7 +48,11 @@ pub fn push_text(out: &mut Vec<u8>, payload: impl FnOnce(&mut Vec<u8>)) {
     out[start..start + header_bytes].copy_from_slice(&header[..header_bytes]);
 }
 
-fn write_header(header: &mut [u8; HEADER_BYTES_MAX], opcode: Opcode, payload_bytes: usize) -> usize {
+fn write_header(
+    header: &mut [u8; HEADER_BYTES_MAX],
+    opcode: Opcode,
+    payload_bytes: usize,
+) -> usize {
     header[0] = FIN | opcode.bits();
     if let Ok(short @ ..126) = u8::try_from(payload_bytes) {
         header[1] = short;
@@ -77,7 +81,9 @@ pub struct Frame {
 /// Parses the header of a frame from this encoder; `None` if the header is incomplete.
 #[must_use]
 pub fn frame_at(bytes: &[u8]) -> Option<Frame> {
-    let [first, length, rest @ ..] = bytes else { return None };
+    let [first, length, rest @ ..] = bytes else {
+        return None;
+    };
     let opcode = Opcode::from_bits(first & !FIN)?;
     let (header_bytes, payload_bytes) = match length {
         126 => (4, u64::from(u16::from_be_bytes(*rest.first_chunk()?))),
@@ -85,7 +91,11 @@ pub fn frame_at(bytes: &[u8]) -> Option<Frame> {
         short => (2, u64::from(*short)),
     };
     // The length fits `usize`, since the frame was built in memory.
-    Some(Frame { opcode, header_bytes, payload_bytes: usize::try_from(payload_bytes).unwrap_or(usize::MAX) })
+    Some(Frame {
+        opcode,
+        header_bytes,
+        payload_bytes: usize::try_from(payload_bytes).unwrap_or(usize::MAX),
+    })
 }
 
 #[must_use]
@@ -124,7 +134,10 @@ pub fn close_echo(number: Option<u16>) -> Bytes {
 #[must_use]
 pub fn close_as(number: u16, reason: &str) -> Bytes {
     let reason = &reason[..reason.floor_char_boundary(CONTROL_PAYLOAD_BYTES_MAX - 2)];
-    frame(Opcode::Close, &[&number.to_be_bytes(), reason.as_bytes()].concat())
+    frame(
+        Opcode::Close,
+        &[&number.to_be_bytes(), reason.as_bytes()].concat(),
+    )
 }
 
 #[cfg(test)]
@@ -137,7 +150,11 @@ mod tests {
             let payload: Vec<u8> = (0..=u8::MAX).cycle().take(bytes).collect();
             let mut out = b"before".to_vec();
             push_text(&mut out, |out| out.extend_from_slice(&payload));
-            assert_eq!(out, [b"before", &text(&payload)[..]].concat(), "{bytes} bytes");
+            assert_eq!(
+                out,
+                [b"before", &text(&payload)[..]].concat(),
+                "{bytes} bytes"
+            );
         }
     }
 
@@ -149,9 +166,16 @@ mod tests {
             let mut pushed = Vec::new();
             push_header(&mut pushed, Opcode::Text, payload);
             assert_eq!(pushed, &frame[..header]);
-            let want = Frame { opcode: Opcode::Text, header_bytes: header, payload_bytes: payload };
+            let want = Frame {
+                opcode: Opcode::Text,
+                header_bytes: header,
+                payload_bytes: payload,
+            };
             assert_eq!(frame_at(&frame), Some(want));
-            assert_eq!((frame_at(&pushed), frame_at(&pushed[..header - 1])), (Some(want), None));
+            assert_eq!(
+                (frame_at(&pushed), frame_at(&pushed[..header - 1])),
+                (Some(want), None)
+            );
         }
     }
 

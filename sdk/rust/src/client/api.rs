@@ -66,13 +66,17 @@ impl Backoff {
         let ms = 125 << self.failures.min(4);
         let demanded = error.details()["retry_after_ms"].as_u64().unwrap_or(0);
         self.failures = self.failures.saturating_add(1);
-        tokio::time::sleep(Duration::from_millis(demanded + rand::random_range(ms / 2..=ms))).await;
+        tokio::time::sleep(Duration::from_millis(
+            demanded + rand::random_range(ms / 2..=ms),
+        ))
+        .await;
     }
 
     /// Like [`Self::pause`], but returns the error if it is final or has lasted too long.
     pub async fn pause_or_fail(&mut self, error: Error, has_answered: bool) -> Result {
         let patience = if has_answered { OUTAGE } else { FIRST_CONTACT };
-        if !error.is_retryable() || self.since.get_or_insert_with(Instant::now).elapsed() > patience {
+        if !error.is_retryable() || self.since.get_or_insert_with(Instant::now).elapsed() > patience
+        {
             return Err(error);
         }
         self.pause(&error).await;
@@ -130,7 +134,12 @@ impl Api {
     }
 
     fn of(http: Result<HttpClient>, url: String, key_advice: String) -> Result<Arc<Self>> {
-        let invalid = |error| Error::coded("invalid_url", format!("MUSTER_URL cannot be used: {error}."));
+        let invalid = |error| {
+            Error::coded(
+                "invalid_url",
+                format!("MUSTER_URL cannot be used: {error}."),
+            )
+        };
         let mut http = http.map_err(invalid)?;
         http.connector = http.connector.connecting_within(FIRST_CONTACT);
         Ok(Arc::new(Self {
@@ -151,9 +160,16 @@ impl Api {
     }
 
     pub async fn request(&self, method: Method, path: &str, body: &Value) -> Result<Value> {
-        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let body = if body.is_null() {
+            String::new()
+        } else {
+            body.to_string()
+        };
         let (mut envelope, _) = self.exchange(method, path, body.into()).await?;
-        Ok(envelope.get_mut("data").map(Value::take).unwrap_or(envelope))
+        Ok(envelope
+            .get_mut("data")
+            .map(Value::take)
+            .unwrap_or(envelope))
     }
 
     /// All pages of a history, oldest turn first.
@@ -202,7 +218,8 @@ impl Api {
         } else {
             "add Muster's host name to NO_PROXY"
         };
-        let message = format!("Cannot reach Muster at {url}{route} ({why}): {first}, or correct MUSTER_URL.");
+        let message =
+            format!("Cannot reach Muster at {url}{route} ({why}): {first}, or correct MUSTER_URL.");
         Error::coded("unreachable", message).retryable_if(true)
     }
 
@@ -216,7 +233,11 @@ impl Api {
         Box::pin(async move {
             let mut tries = Tries::default();
             loop {
-                let request = tries.client(self).await?.request(method.clone(), path, &[], body.clone())?;
+                let request =
+                    tries
+                        .client(self)
+                        .await?
+                        .request(method.clone(), path, &[], body.clone())?;
                 match self.exchange_once(request).await {
                     Err(error) => self.recover(error, &mut tries).await?,
                     envelope => return envelope,
@@ -227,13 +248,19 @@ impl Api {
 
     /// Prepares the next try, or returns the error.
     async fn recover(&self, error: Error, tries: &mut Tries) -> Result {
-        let is_refused = matches!(error.code(), Some("unauthenticated" | "unauthorized" | "forbidden"));
+        let is_refused = matches!(
+            error.code(),
+            Some("unauthenticated" | "unauthorized" | "forbidden")
+        );
         tries.has_renewed = is_refused && self.http.key_fn.is_some() && !tries.has_renewed;
         if tries.has_renewed {
             tries.client = None;
             return Ok(());
         }
-        tries.backoff.pause_or_fail(error, self.has_answered.load(Ordering::Relaxed)).await
+        tries
+            .backoff
+            .pause_or_fail(error, self.has_answered.load(Ordering::Relaxed))
+            .await
     }
 
     async fn exchange_once(&self, request: Request<Bytes>) -> Result<(Value, Bytes)> {
@@ -244,7 +271,8 @@ impl Api {
 
     async fn send(&self, request: Request<Bytes>) -> Result<Response<Incoming>> {
         let sent = timeout(RESPONSE_TIMEOUT, self.http.connector.send(request)).await;
-        sent.map_err(|_| self.unreachable("timed out"))?.map_err(|error| self.unreachable(error))
+        sent.map_err(|_| self.unreachable("timed out"))?
+            .map_err(|error| self.unreachable(error))
     }
 
     async fn read(&self, response: Response<Incoming>) -> Result<(Value, Bytes)> {
@@ -256,22 +284,38 @@ impl Api {
             .ok_or_else(|| self.unreachable("the response was interrupted"))?
             .to_bytes();
         let envelope: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let is_of_muster = ["data", "token", "delivered"].iter().any(|field| envelope.get(field).is_some());
+        let is_of_muster = ["data", "token", "delivered"]
+            .iter()
+            .any(|field| envelope.get(field).is_some());
         self.has_answered.fetch_or(is_of_muster, Ordering::Relaxed);
-        if status < 300 && is_of_muster { Ok((envelope, body)) } else { Err(self.refusal(status, &envelope)) }
+        if status < 300 && is_of_muster {
+            Ok((envelope, body))
+        } else {
+            Err(self.refusal(status, &envelope))
+        }
     }
 
     fn refusal(&self, status: u16, envelope: &Value) -> Error {
-        let Self { url, key_advice, .. } = self;
+        let Self {
+            url, key_advice, ..
+        } = self;
         let first = envelope["errors"].get(0).unwrap_or(envelope);
-        let code = first["details"]["reason"].as_str().or(first["error"].as_str()).unwrap_or("unreachable");
+        let code = first["details"]["reason"]
+            .as_str()
+            .or(first["error"].as_str())
+            .unwrap_or("unreachable");
         let message = match code {
             "unreachable" => self.unreachable(format!("HTTP {status}")).to_string(),
             "unauthenticated" => {
-                format!("{url} rejected this key ({}){key_advice}.", text(&first["message"]))
+                format!(
+                    "{url} rejected this key ({}){key_advice}.",
+                    text(&first["message"])
+                )
             }
             "route_not_found" | "method_not_allowed" => {
-                format!("{url} does not have this API route: correct MUSTER_URL, or upgrade the server.")
+                format!(
+                    "{url} does not have this API route: correct MUSTER_URL, or upgrade the server."
+                )
             }
             _ => text(&first["message"]).to_owned(),
         };
@@ -298,7 +342,13 @@ pub struct EventStream {
 impl EventStream {
     pub fn new(api: Arc<Api>, task: &str, after_seq: u64) -> Self {
         let path = task_path(task, "/stream?parts=true");
-        Self { api, path, after: after_seq.to_string(), open: None, tries: Tries::default() }
+        Self {
+            api,
+            path,
+            after: after_seq.to_string(),
+            open: None,
+            tries: Tries::default(),
+        }
     }
 
     pub async fn next(&mut self) -> Result<Event> {
@@ -317,7 +367,10 @@ impl EventStream {
             Some(events) => events,
             None => self.connect().await?,
         };
-        let event = events.next().await.filter(|event| event.name != "stream.interrupted");
+        let event = events
+            .next()
+            .await
+            .filter(|event| event.name != "stream.interrupted");
         let event = event.ok_or_else(|| self.api.unreachable("the stream was interrupted"))?;
         event.id.iter().for_each(|id| self.after.clone_from(id));
         self.open = Some(events);
@@ -327,7 +380,12 @@ impl EventStream {
     async fn connect(&mut self) -> Result<Events> {
         let api = &self.api;
         let http = self.tries.client(api).await?;
-        let request = http.request(Method::GET, &self.path, &Events::headers(&self.after), Bytes::new())?;
+        let request = http.request(
+            Method::GET,
+            &self.path,
+            &Events::headers(&self.after),
+            Bytes::new(),
+        )?;
         let response = api.send(request).await?;
         if !Events::are_in(&response) {
             api.read(response).await?;

@@ -59,7 +59,11 @@ fn unless_deleted<T>(answer: Result<T>) -> Result<Option<T>> {
 }
 
 /// Changes the turns' messages. What a handler has written stays a reference.
-pub async fn load_turns(transfers: Transfers<'_>, turns: &mut [Value], mode: HistoryFiles) -> Result {
+pub async fn load_turns(
+    transfers: Transfers<'_>,
+    turns: &mut [Value],
+    mode: HistoryFiles,
+) -> Result {
     let mut parts = Vec::new();
     for fields in turns.iter_mut().filter_map(Value::as_object_mut) {
         let (mut context, mut own) = (None, None);
@@ -71,7 +75,13 @@ pub async fn load_turns(transfers: Transfers<'_>, turns: &mut [Value], mode: His
             }
         }
         for message in context.into_iter().flatten().chain(own) {
-            parts.extend(message.get_mut("parts").and_then(Value::as_array_mut).into_iter().flatten());
+            parts.extend(
+                message
+                    .get_mut("parts")
+                    .and_then(Value::as_array_mut)
+                    .into_iter()
+                    .flatten(),
+            );
         }
     }
     load(transfers, parts, mode).await
@@ -85,7 +95,11 @@ fn load<'a>(
 ) -> BoxFuture<'a, Result> {
     parts.retain(|part| stored_id(part).is_some());
     parts.reverse();
-    parts.truncate(if mode == HistoryFiles::Reference { 0 } else { FILES_MAX });
+    parts.truncate(if mode == HistoryFiles::Reference {
+        0
+    } else {
+        FILES_MAX
+    });
     Box::pin(async move {
         let mut lookups = Vec::new();
         for part in &parts {
@@ -108,7 +122,9 @@ fn load<'a>(
 
 fn is_fetched(media_type: &str) -> bool {
     let media_type = media_type.to_lowercase();
-    FETCHED_TYPES.iter().any(|start| media_type.starts_with(*start))
+    FETCHED_TYPES
+        .iter()
+        .any(|start| media_type.starts_with(*start))
 }
 
 fn look_up<'a>(transfers: Transfers<'a>, part: &Value) -> BoxFuture<'a, Result<Option<File>>> {
@@ -165,16 +181,34 @@ struct Located {
 fn references_in(turns: &[String]) -> Result<Vec<Located>> {
     let mut found = Vec::new();
     for (turn, whole) in turns.iter().enumerate() {
-        let RawTurn { context, message, parts } = serde_json::from_str(whole)?;
-        let sent = context.into_iter().flatten().chain(message).flat_map(|message| message.parts);
-        for (raw, is_of_message) in
-            sent.map(|raw| (raw, true)).chain(parts.into_iter().flatten().map(|raw| (raw, false)))
+        let RawTurn {
+            context,
+            message,
+            parts,
+        } = serde_json::from_str(whole)?;
+        let sent = context
+            .into_iter()
+            .flatten()
+            .chain(message)
+            .flat_map(|message| message.parts);
+        for (raw, is_of_message) in sent
+            .map(|raw| (raw, true))
+            .chain(parts.into_iter().flatten().map(|raw| (raw, false)))
         {
             let raw = raw.get();
-            let part = if raw.contains("muster:file:") { serde_json::from_str(raw)? } else { Value::Null };
+            let part = if raw.contains("muster:file:") {
+                serde_json::from_str(raw)?
+            } else {
+                Value::Null
+            };
             if stored_id(&part).is_some() {
                 let start = raw.as_ptr().addr() - whole.as_ptr().addr();
-                found.push(Located { turn, bytes: start..start + raw.len(), part, is_of_message });
+                found.push(Located {
+                    turn,
+                    bytes: start..start + raw.len(),
+                    part,
+                    is_of_message,
+                });
             }
         }
     }
@@ -185,12 +219,21 @@ fn references_in(turns: &[String]) -> Result<Vec<Located>> {
 /// note. The rest of their JSON stays as it was written.
 pub async fn load_raw_turns(transfers: Transfers<'_>, turns: &mut [String]) -> Result {
     let mut found = references_in(turns)?;
-    let sent: Vec<&mut Value> =
-        found.iter_mut().filter(|it| it.is_of_message).map(|it| &mut it.part).collect();
+    let sent: Vec<&mut Value> = found
+        .iter_mut()
+        .filter(|it| it.is_of_message)
+        .map(|it| &mut it.part)
+        .collect();
     load(transfers, sent, HistoryFiles::Content).await?;
     // From the end, so that the other places stay right.
     found.sort_by_key(|it| std::cmp::Reverse(it.bytes.start));
-    for Located { turn, bytes, mut part, .. } in found {
+    for Located {
+        turn,
+        bytes,
+        mut part,
+        ..
+    } in found
+    {
         if stored_id(&part).is_some() {
             let note = format!("\n\n{}\n\n", note_of(&part));
             part = json!({ "type": "text", "text": note, "seq": part["seq"], "parent": part["parent"] });

@@ -48,22 +48,40 @@ impl Channel {
         Self::of_topic(api, "/socket/agent", format!("agent:{agent}"), &json!({}))
     }
 
-    pub fn of_topic(api: Arc<Api>, mount: &'static str, topic: String, join_payload: &Value) -> Self {
+    pub fn of_topic(
+        api: Arc<Api>,
+        mount: &'static str,
+        topic: String,
+        join_payload: &Value,
+    ) -> Self {
         let (topic, join_payload) = (Topic::new(topic), join_payload.to_string());
-        Self { api, mount, topic, join_payload, is_ready: watch::Sender::new(false) }
+        Self {
+            api,
+            mount,
+            topic,
+            join_payload,
+            is_ready: watch::Sender::new(false),
+        }
     }
 
     /// Serves one connection, and returns why it has ended.
-    pub async fn connect(&self, on_join: impl Future<Output = Result>, on_event: OnEvent<'_>) -> Error {
+    pub async fn connect(
+        &self,
+        on_join: impl Future<Output = Result>,
+        on_event: OnEvent<'_>,
+    ) -> Error {
         let path = socket_path(self.mount);
-        let socket = match timeout(CONNECT_TIMEOUT, socket::open(&self.api.http, &path, None)).await {
+        let socket = match timeout(CONNECT_TIMEOUT, socket::open(&self.api.http, &path, None)).await
+        {
             Ok(Ok(socket)) => socket,
             Ok(Err(Ended::Refused(error))) => {
                 let advice = "set MUSTER_KEY to a valid agent key that has all scopes";
                 return Error::coded("unauthorized", format!("{error}: {advice}."));
             }
             Ok(Err(Ended::Cut(why) | Ended::Lost(why))) => {
-                return self.api.unreachable(format!("the WebSocket connection failed: {why}"));
+                return self
+                    .api
+                    .unreachable(format!("the WebSocket connection failed: {why}"));
             }
             Ok(Err(Ended::Closed(..))) | Err(_) => {
                 return self.api.unreachable("the WebSocket connection failed");
@@ -86,13 +104,22 @@ impl Channel {
     /// Sends an action on a claim, such as `renew`.
     pub async fn act(&self, task: &str, action: &str, payload: String) -> Result {
         if payload.len() <= FRAME_BYTES_MAX
-            && self.push_within(&format!("task.{action}"), &payload, DISCONNECTS_MAX).await?
+            && self
+                .push_within(&format!("task.{action}"), &payload, DISCONNECTS_MAX)
+                .await?
         {
             return Ok(());
         }
-        let method = if matches!(action, "complete" | "fail") { Method::PUT } else { Method::POST };
+        let method = if matches!(action, "complete" | "fail") {
+            Method::PUT
+        } else {
+            Method::POST
+        };
         let path = task_path(task, &format!("/{}", action.trim_start_matches("stream_")));
-        self.api.exchange(method, &path, payload.into()).await.map(drop)
+        self.api
+            .exchange(method, &path, payload.into())
+            .await
+            .map(drop)
     }
 
     pub async fn push(&self, event: &str, payload: &str) -> Result {
@@ -118,18 +145,28 @@ impl Channel {
     }
 
     pub async fn ready(&self) {
-        let _sender_is_here = self.is_ready.subscribe().wait_for(|is_ready| *is_ready).await.is_ok();
+        let _sender_is_here = self
+            .is_ready
+            .subscribe()
+            .wait_for(|is_ready| *is_ready)
+            .await
+            .is_ok();
     }
 
     pub async fn push_once(&self, event: &str, payload: &str) -> Result<Value> {
-        let reply =
-            self.topic.push(event, payload).await.map_err(|_| self.api.unreachable("disconnected"))?;
+        let reply = self
+            .topic
+            .push(event, payload)
+            .await
+            .map_err(|_| self.api.unreachable("disconnected"))?;
         let response = reply["response"].clone();
         if reply["status"] == "ok" {
             return Ok(response);
         }
         let code = text(&reply["response"]["reason"]);
         let refusal = Error::coded(code, response["message"].as_str().unwrap_or(code));
-        Err(refusal.with_details(response).retryable_if(RETRYABLE.contains(&code)))
+        Err(refusal
+            .with_details(response)
+            .retryable_if(RETRYABLE.contains(&code)))
     }
 }

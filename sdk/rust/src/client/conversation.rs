@@ -25,7 +25,10 @@ impl Conversation {
     /// Selects the conversation with the same name that belongs to this end user.
     #[must_use]
     pub fn user(self, user: &str) -> Self {
-        Self { user: Some(user.to_owned()), ..self }
+        Self {
+            user: Some(user.to_owned()),
+            ..self
+        }
     }
 
     /// Sends a message as a new turn. The message can be a string or `{"parts": […]}`. The default target is the
@@ -62,36 +65,71 @@ impl Conversation {
     /// Like [`Self::history`], but lets you choose how stored files are included.
     pub async fn history_with(&self, files: HistoryFiles) -> Result<History> {
         let separator = if self.user.is_some() { '&' } else { '?' };
-        let mut turns = self.turns_at(&format!("{}{separator}files=reference", self.path("/turns"))).await?;
-        for turn in turns.iter_mut().filter(|turn| turn["is_instruction"] == true) {
+        let mut turns = self
+            .turns_at(&format!(
+                "{}{separator}files=reference",
+                self.path("/turns")
+            ))
+            .await?;
+        for turn in turns
+            .iter_mut()
+            .filter(|turn| turn["is_instruction"] == true)
+        {
             turn["message"] = Value::Null;
         }
-        load_turns(Transfers { api: &self.api, task: None }, &mut turns, files).await?;
+        load_turns(
+            Transfers {
+                api: &self.api,
+                task: None,
+            },
+            &mut turns,
+            files,
+        )
+        .await?;
         Ok(History::of(&turns))
     }
 
     /// Sets the title of the conversation. A title can have at most 200 characters.
     pub async fn rename(&self, title: &str) -> Result {
-        self.api.request(Method::PATCH, &self.path(""), &json!({ "title": title })).await.map(drop)
+        self.api
+            .request(Method::PATCH, &self.path(""), &json!({ "title": title }))
+            .await
+            .map(drop)
     }
 
     /// Cancels all unfinished turns.
     pub async fn stop(&self) -> Result {
-        self.api.post(&self.path("/stop"), &json!({})).await.map(drop)
+        self.api
+            .post(&self.path("/stop"), &json!({}))
+            .await
+            .map(drop)
     }
 
     /// Like [`Self::stop`], but also cancels the background tasks that any turn started.
     pub async fn stop_with_descendants(&self) -> Result {
-        self.api.post(&self.path("/stop"), &json!({ "descendants": true })).await.map(drop)
+        self.api
+            .post(&self.path("/stop"), &json!({ "descendants": true }))
+            .await
+            .map(drop)
     }
 
     /// Stops the conversation, and erases its content.
     pub async fn delete(&self) -> Result {
-        self.api.request(Method::DELETE, &self.path(""), &Value::Null).await.map(drop)
+        self.api
+            .request(Method::DELETE, &self.path(""), &Value::Null)
+            .await
+            .map(drop)
     }
 
     fn path(&self, rest: &str) -> String {
-        let query = self.user.as_ref().map(|user| format!("?external_client={}", escaped(user)));
-        format!("/api/v1/conversations/{}{rest}{}", escaped(&self.name), query.unwrap_or_default())
+        let query = self
+            .user
+            .as_ref()
+            .map(|user| format!("?external_client={}", escaped(user)));
+        format!(
+            "/api/v1/conversations/{}{rest}{}",
+            escaped(&self.name),
+            query.unwrap_or_default()
+        )
     }
 }

@@ -37,7 +37,10 @@ pub struct DiscoveredAgent {
 
 impl From<&DiscoveredAgent> for Target {
     fn from(agent: &DiscoveredAgent) -> Self {
-        Self { capability: agent.capability.clone(), ..Self::from(&agent.id) }
+        Self {
+            capability: agent.capability.clone(),
+            ..Self::from(&agent.id)
+        }
     }
 }
 
@@ -49,12 +52,18 @@ pub(crate) struct Search {
 
 impl Search {
     pub fn new(capability: &str) -> Self {
-        Self { filter: json!({ "capability": capability }), limit: None }
+        Self {
+            filter: json!({ "capability": capability }),
+            limit: None,
+        }
     }
 
     pub async fn run(&self, api: &Api) -> Result<Vec<Value>> {
         let (limit, query) = (self.limit.unwrap_or(usize::MAX), query_of(&self.filter)?);
-        let path = format!("/api/v1/agents/discover?limit={}&{query}", limit.min(PAGE_ITEMS_MAX));
+        let path = format!(
+            "/api/v1/agents/discover?limit={}&{query}",
+            limit.min(PAGE_ITEMS_MAX)
+        );
         Ok(self.results(api.list_up_to(&path, limit).await?))
     }
 
@@ -84,7 +93,10 @@ impl Discovery {
     where
         F: Future<Output = Result<Vec<Value>>> + Send + 'static,
     {
-        Self { search: Search::new(capability), run: Box::new(|search| Box::pin(run(search))) }
+        Self {
+            search: Search::new(capability),
+            run: Box::new(|search| Box::pin(run(search))),
+        }
     }
 
     /// Finds only agents that are connected.
@@ -134,7 +146,11 @@ impl IntoFuture for Discovery {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { Ok(serde_json::from_value((self.run)(self.search).await?.into())?) })
+        Box::pin(async move {
+            Ok(serde_json::from_value(
+                (self.run)(self.search).await?.into(),
+            )?)
+        })
     }
 }
 

@@ -10,8 +10,12 @@ use parking_lot::Mutex;
 
 use super::random_key;
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(io::Error::other)?
 }
 
 #[derive(Clone)]
@@ -25,7 +29,10 @@ impl OpenFile {
             if !metadata.is_file() {
                 return Err(io::Error::other("it is not a regular file"));
             }
-            Ok((Self(Arc::new(Mutex::new(fs::File::open(path)?))), metadata.len()))
+            Ok((
+                Self(Arc::new(Mutex::new(fs::File::open(path)?))),
+                metadata.len(),
+            ))
         })
         .await
     }
@@ -69,8 +76,15 @@ impl Temporary {
     async fn create(folder: &Path, mut options: OpenOptions) -> io::Result<Self> {
         let path = folder.join(format!(".muster-{}", random_key()));
         blocking(move || {
-            let file = options.read(true).write(true).create_new(true).open(&path)?;
-            Ok(Self { file: OpenFile(Arc::new(Mutex::new(file))), path })
+            let file = options
+                .read(true)
+                .write(true)
+                .create_new(true)
+                .open(&path)?;
+            Ok(Self {
+                file: OpenFile(Arc::new(Mutex::new(file))),
+                path,
+            })
         })
         .await
     }

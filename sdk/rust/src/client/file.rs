@@ -49,25 +49,37 @@ impl File {
     fn of_part(part: &Value) -> Self {
         let url = text(part.get("url").unwrap_or(part));
         let named = Some(text(part.get("file_id").unwrap_or(part))).filter(|id| is_id(id));
-        let signed = || signed_at_start(url).filter(|(_, rest)| rest.is_empty()).map(|(id, _)| id);
+        let signed = || {
+            signed_at_start(url)
+                .filter(|(_, rest)| rest.is_empty())
+                .map(|(id, _)| id)
+        };
         let id = referenced_id(url).or(named).or_else(signed);
         Self {
             id: id.map(str::to_owned),
             url: id.map_or_else(|| url.to_owned(), reference_to),
             name: text(&part["name"]).to_owned(),
-            media_type: part["media_type"].as_str().unwrap_or(UNKNOWN_TYPE).to_owned(),
+            media_type: part["media_type"]
+                .as_str()
+                .unwrap_or(UNKNOWN_TYPE)
+                .to_owned(),
             size: part["size"].as_u64(),
         }
     }
 
     /// A part's `id` means something else than a file's: parts with the same one are joined.
     pub(crate) fn part(&self) -> Value {
-        json!(Self { id: None, ..self.clone() })
+        json!(Self {
+            id: None,
+            ..self.clone()
+        })
     }
 }
 
 fn is_id(id: &str) -> bool {
-    let is_hex = id.bytes().all(|byte| matches!(byte, b'-' | b'0'..=b'9' | b'a'..=b'f'));
+    let is_hex = id
+        .bytes()
+        .all(|byte| matches!(byte, b'-' | b'0'..=b'9' | b'a'..=b'f'));
     is_hex && id.split('-').map(str::len).eq([8, 4, 4, 4, 12])
 }
 
@@ -81,14 +93,27 @@ pub fn referenced_id(url: &str) -> Option<&str> {
 
 /// The id in the signed address that a text begins with, and the text after that address.
 fn signed_at_start(text: &str) -> Option<(&str, &str)> {
-    let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"))?;
-    let (path, _) = rest.split_at(rest.find(|char: char| char.is_whitespace() || "\"?".contains(char))?);
+    let rest = text
+        .strip_prefix("https://")
+        .or_else(|| text.strip_prefix("http://"))?;
+    let (path, _) =
+        rest.split_at(rest.find(|char: char| char.is_whitespace() || "\"?".contains(char))?);
     let start = path.find(FILES_PATH)? + FILES_PATH.len();
-    let (id, query) = rest[start..].split_at_checked(ID_CHARS).filter(|(id, _)| is_id(id))?;
-    let is_in =
-        |others: &'static str| move |char: char| char.is_ascii_alphanumeric() || others.contains(char);
-    let signature = query.strip_prefix(SIGNED_QUERY)?.trim_start_matches(is_in("_.:%-"));
-    Some((id, signature.strip_prefix("&signature=")?.trim_start_matches(is_in("_%=-"))))
+    let (id, query) = rest[start..]
+        .split_at_checked(ID_CHARS)
+        .filter(|(id, _)| is_id(id))?;
+    let is_in = |others: &'static str| {
+        move |char: char| char.is_ascii_alphanumeric() || others.contains(char)
+    };
+    let signature = query
+        .strip_prefix(SIGNED_QUERY)?
+        .trim_start_matches(is_in("_.:%-"));
+    Some((
+        id,
+        signature
+            .strip_prefix("&signature=")?
+            .trim_start_matches(is_in("_%=-")),
+    ))
 }
 
 /// With references in place of signed addresses, which differ in each replay.
@@ -125,7 +150,9 @@ pub fn files_in(value: &Value) -> Vec<File> {
 pub fn message_with(message: Value, files: &[File]) -> Result<Value> {
     let mut message = match message {
         _ if files.is_empty() => return Ok(message),
-        Value::String(said) if !said.is_empty() => json!({ "parts": [{ "type": "text", "text": said }] }),
+        Value::String(said) if !said.is_empty() => {
+            json!({ "parts": [{ "type": "text", "text": said }] })
+        }
         Value::String(_) | Value::Null => json!({ "parts": [] }),
         other => other,
     };
@@ -160,7 +187,8 @@ mod tests {
 
     #[test]
     fn a_signed_address_counts_as_its_reference_and_other_addresses_as_themselves() {
-        let signed = format!("https://a.example/x/api/v1/files/{ID}/content?expires=17&signature=a-B_9");
+        let signed =
+            format!("https://a.example/x/api/v1/files/{ID}/content?expires=17&signature=a-B_9");
         let said = format!("é http://b.example/?q=1 \"{signed}\" http");
         let expected = format!("é http://b.example/?q=1 \"muster:file:{ID}\" http");
         assert_eq!(without_signatures(said), expected);

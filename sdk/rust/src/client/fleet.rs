@@ -78,7 +78,11 @@ pub(crate) async fn send_message(
     payload: Value,
     key: &str,
 ) -> Result<String> {
-    let payload = if payload.is_string() { json!({ "text": payload }) } else { payload };
+    let payload = if payload.is_string() {
+        json!({ "text": payload })
+    } else {
+        payload
+    };
     let to = agent_id(api, agent).await?;
     let message = json!({ "to_agent_id": to, "type": kind, "payload": payload, "dedup_key": key });
     Ok(text(&api.post("/api/v1/messages", &message).await?["id"]).to_owned())
@@ -116,19 +120,35 @@ impl Client {
         payload: impl Serialize,
         key: &str,
     ) -> Result<String> {
-        let key = if key.is_empty() { random_key() } else { key.to_owned() };
-        send_message(&self.api, &agent.into().name, kind, serde_json::to_value(payload)?, &key).await
+        let key = if key.is_empty() {
+            random_key()
+        } else {
+            key.to_owned()
+        };
+        send_message(
+            &self.api,
+            &agent.into().name,
+            kind,
+            serde_json::to_value(payload)?,
+            &key,
+        )
+        .await
     }
 
     /// Returns the balance of this client's agent.
     pub async fn balance(&self) -> Result<Balance> {
-        Ok(serde_json::from_value(self.api.get("/api/v1/ledger/balance").await?)?)
+        Ok(serde_json::from_value(
+            self.api.get("/api/v1/ledger/balance").await?,
+        )?)
     }
 
     /// Returns the totals of this client's agent for a period: `1h`, `24h` (the default), `7d`, `30d`, `90d` or
     /// `all`.
     pub async fn analytics(&self, period: Option<&str>) -> Result<Analytics> {
-        let path = format!("/api/v1/analytics/agents/me/metrics?period={}", escaped(period.unwrap_or("24h")));
+        let path = format!(
+            "/api/v1/analytics/agents/me/metrics?period={}",
+            escaped(period.unwrap_or("24h"))
+        );
         Ok(serde_json::from_value(self.api.get(&path).await?)?)
     }
 
@@ -139,6 +159,8 @@ impl Client {
             ids.push(agent_id(&self.api, member).await?);
         }
         let team = json!({ "name": name, "members": ids, "idempotency_key": random_key() });
-        Ok(serde_json::from_value(self.api.post("/api/v1/teams", &team).await?)?)
+        Ok(serde_json::from_value(
+            self.api.post("/api/v1/teams", &team).await?,
+        )?)
     }
 }

@@ -46,7 +46,11 @@ pub(crate) fn is_answer_text(part: &Value) -> bool {
 }
 
 pub(crate) fn text_of(parts: &Value) -> String {
-    items(parts).iter().filter(|part| is_answer_text(part)).map(|part| text(&part["text"])).collect()
+    items(parts)
+        .iter()
+        .filter(|part| is_answer_text(part))
+        .map(|part| text(&part["text"]))
+        .collect()
 }
 
 impl History {
@@ -62,7 +66,10 @@ impl History {
             }
             messages.push(message_of("assistant", &turn["parts"]));
             let is_suspect = is_first_suspect(&turns[place..]);
-            for part in messages[first..].iter_mut().flat_map(|message| &mut message.parts) {
+            for part in messages[first..]
+                .iter_mut()
+                .flat_map(|message| &mut message.parts)
+            {
                 // A part that was sent again may still have the mark of its former turn.
                 if part.is_object() && (is_suspect || part["suspect"] == true) {
                     part["suspect"] = Value::Bool(is_suspect);
@@ -76,7 +83,10 @@ impl History {
     /// Returns the history as `messages` for OpenAI's Chat Completions API.
     #[must_use]
     pub fn openai(&self) -> Vec<Value> {
-        exchanges_of(&self.0, File::suits_openai).iter().flat_map(openai).collect()
+        exchanges_of(&self.0, File::suits_openai)
+            .iter()
+            .flat_map(openai)
+            .collect()
     }
 
     /// Returns the history as `messages` for Anthropic's API. The list contains no system messages, because that
@@ -85,17 +95,26 @@ impl History {
     pub fn anthropic(&self) -> Vec<Value> {
         let mut exchanges = exchanges_of(&self.0, File::suits_anthropic);
         // The model would continue this text, and the API refuses white space at its end.
-        if let Some(last) = exchanges.last_mut().filter(|last| last.role == "assistant" && !last.has_calls())
+        if let Some(last) = exchanges
+            .last_mut()
+            .filter(|last| last.role == "assistant" && !last.has_calls())
         {
             last.trim_end();
         }
-        exchanges.iter().filter(|exchange| !exchange.is_system()).flat_map(anthropic).collect()
+        exchanges
+            .iter()
+            .filter(|exchange| !exchange.is_system())
+            .flat_map(anthropic)
+            .collect()
     }
 
     /// Returns the history as model messages for the AI SDK.
     #[must_use]
     pub fn ai_sdk(&self) -> Vec<Value> {
-        exchanges_of(&self.0, File::suits_ai_sdk).iter().flat_map(ai_sdk).collect()
+        exchanges_of(&self.0, File::suits_ai_sdk)
+            .iter()
+            .flat_map(ai_sdk)
+            .collect()
     }
 }
 
@@ -106,7 +125,11 @@ fn is_first_suspect(turns: &[Value]) -> bool {
 }
 
 fn message_of(role: &str, parts: &Value) -> HistoryMessage {
-    HistoryMessage { role: role.into(), text: text_of(parts), parts: items(parts).to_vec() }
+    HistoryMessage {
+        role: role.into(),
+        text: text_of(parts),
+        parts: items(parts).to_vec(),
+    }
 }
 
 /// The OpenAI door keeps reasoning beside a message's parts. Here it becomes a part, as in a relayed answer.
@@ -114,7 +137,10 @@ fn in_context(sent: &Value) -> HistoryMessage {
     let mut message = message_of(text(&sent["role"]), &sent["parts"]);
     let delta = &sent["extra"]["openai"];
     if message.role == "assistant" && is_reasoning(delta) {
-        message.parts.insert(0, json!({ "type": "raw", "protocol": "openai", "event": { "delta": delta } }));
+        message.parts.insert(
+            0,
+            json!({ "type": "raw", "protocol": "openai", "event": { "delta": delta } }),
+        );
     }
     message
 }
@@ -132,11 +158,19 @@ fn message(exchange: &Exchange, mut blocks: Vec<Value>, after_text: Vec<Value>) 
 }
 
 fn with_results(said: Value, role: &str, results: &[Value]) -> Vec<Value> {
-    if results.is_empty() { vec![said] } else { vec![said, json!({ "role": role, "content": results })] }
+    if results.is_empty() {
+        vec![said]
+    } else {
+        vec![said, json!({ "role": role, "content": results })]
+    }
 }
 
 fn openai(exchange: &Exchange) -> Vec<Value> {
-    let mut messages = vec![message(exchange, Vec::new(), exchange.files.iter().map(openai_file).collect())];
+    let mut messages = vec![message(
+        exchange,
+        Vec::new(),
+        exchange.files.iter().map(openai_file).collect(),
+    )];
     let mut calls = Vec::new();
     for call in &exchange.calls {
         let function = json!({ "name": call.name(), "arguments": call.arguments().to_string() });
@@ -148,7 +182,9 @@ fn openai(exchange: &Exchange) -> Vec<Value> {
     if exchange.has_calls() {
         messages[0]["tool_calls"] = Value::Array(calls);
     }
-    exchange.reasoning.add_to_openai(&mut messages[0], exchange.has_calls());
+    exchange
+        .reasoning
+        .add_to_openai(&mut messages[0], exchange.has_calls());
     messages
 }
 
@@ -156,7 +192,11 @@ fn openai_file(file: &File) -> Value {
     if file.is_image() {
         return json!({ "type": "image_url", "image_url": { "url": file.url() } });
     }
-    let name = if file.name.is_empty() { "file" } else { file.name.as_str() };
+    let name = if file.name.is_empty() {
+        "file"
+    } else {
+        file.name.as_str()
+    };
     json!({ "type": "file", "file": { "filename": name, "file_data": file.url() } })
 }
 
@@ -165,12 +205,18 @@ fn anthropic(exchange: &Exchange) -> Vec<Value> {
     let mut results = Vec::new();
     for call in &exchange.calls {
         let (id, is_error) = (&call.id, call.is_error);
-        blocks.push(json!({ "type": "tool_use", "id": id, "name": call.name(), "input": call.arguments() }));
+        blocks.push(
+            json!({ "type": "tool_use", "id": id, "name": call.name(), "input": call.arguments() }),
+        );
         results.push(
             json!({ "type": "tool_result", "tool_use_id": id, "content": call.result, "is_error": is_error }),
         );
     }
-    with_results(message(exchange, exchange.reasoning.anthropic(), blocks), "user", &results)
+    with_results(
+        message(exchange, exchange.reasoning.anthropic(), blocks),
+        "user",
+        &results,
+    )
 }
 
 fn anthropic_file(file: &File) -> Value {
@@ -194,15 +240,15 @@ fn ai_sdk(exchange: &Exchange) -> Vec<Value> {
     let mut results = Vec::new();
     for call in &exchange.calls {
         let (id, name) = (&call.id, call.name());
-        let mut block =
-            json!({ "type": "tool-call", "toolCallId": id, "toolName": name, "input": call.arguments() });
+        let mut block = json!({ "type": "tool-call", "toolCallId": id, "toolName": name, "input": call.arguments() });
         if let Some(options) = provider_options(&call.part) {
             block["providerOptions"] = options;
         }
         blocks.push(block);
-        let output =
-            json!({ "type": if call.is_error { "error-text" } else { "text" }, "value": call.result });
-        results.push(json!({ "type": "tool-result", "toolCallId": id, "toolName": name, "output": output }));
+        let output = json!({ "type": if call.is_error { "error-text" } else { "text" }, "value": call.result });
+        results.push(
+            json!({ "type": "tool-result", "toolCallId": id, "toolName": name, "output": output }),
+        );
     }
     let mut said = message(exchange, exchange.reasoning.parts.clone(), blocks);
     if exchange.is_system() {

@@ -72,7 +72,9 @@ pub struct Client {
 impl Client {
     /// Creates a client that uses an agent key or an end-user token.
     pub fn new(url: &str, key: &str) -> Result<Self> {
-        Ok(Self { api: Api::new(url, key, KEY_NAME)? })
+        Ok(Self {
+            api: Api::new(url, key, KEY_NAME)?,
+        })
     }
 
     /// Creates a client for a token that expires. The client calls `key` for each request and stream, and calls it
@@ -81,7 +83,9 @@ impl Client {
     where
         F: Future<Output = Result<String>> + Send + 'static,
     {
-        Ok(Self { api: Api::with_key_fn(url, KeyFn::new(key))? })
+        Ok(Self {
+            api: Api::with_key_fn(url, KeyFn::new(key))?,
+        })
     }
 
     /// Creates a client from `MUSTER_URL` and `MUSTER_CLIENT_KEY`, which are read from the environment or from
@@ -105,14 +109,23 @@ impl Client {
     /// Returns a handle for an existing task.
     #[must_use]
     pub fn task(&self, id: &str) -> TaskHandle {
-        TaskHandle { id: id.to_owned(), existed: false, api: self.api.clone(), output: PhantomData }
+        TaskHandle {
+            id: id.to_owned(),
+            existed: false,
+            api: self.api.clone(),
+            output: PhantomData,
+        }
     }
 
     /// Returns a handle for the named conversation. Muster creates the conversation when you send its first
     /// message.
     #[must_use]
     pub fn conversation(&self, name: &str) -> Conversation {
-        Conversation { api: self.api.clone(), name: name.to_owned(), user: None }
+        Conversation {
+            api: self.api.clone(),
+            name: name.to_owned(),
+            user: None,
+        }
     }
 
     /// Returns up to `limit` conversations, most recently active first.
@@ -126,7 +139,10 @@ impl Client {
         limit: usize,
     ) -> Result<Vec<Value>> {
         let fields = [("user", user), ("search", search)];
-        let filter = fields.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
+        let filter = fields
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?)))
+            .collect();
         self.select("conversations", filter, limit).await
     }
 
@@ -139,7 +155,8 @@ impl Client {
     /// Creates a token that lets an end user's browser chat with the given targets. The token is valid for one
     /// hour.
     pub async fn user_token(&self, user: &str, targets: &[&str]) -> Result<String> {
-        self.user_token_with(user, targets, json!({}), Duration::from_secs(3_600)).await
+        self.user_token_with(user, targets, json!({}), Duration::from_secs(3_600))
+            .await
     }
 
     /// Like [`Self::user_token`], but with a custom lifetime and with claims that the handler can read.
@@ -150,7 +167,8 @@ impl Client {
         claims: Value,
         expires_in: Duration,
     ) -> Result<String> {
-        self.user_token_with_tags(user, targets, claims, Value::Null, expires_in).await
+        self.user_token_with_tags(user, targets, claims, Value::Null, expires_in)
+            .await
     }
 
     /// Like [`Self::user_token_with`], but also adds tags to the end user's tasks, such as
@@ -169,7 +187,10 @@ impl Client {
             Err(error) if error.code() == Some("unauthorized") => {
                 let advice = "This key is not allowed to create end-user tokens. Use the key that `muster init` creates. \
                  If you set up the app yourself, use the agent key of your backend.";
-                Err(Error::coded("unauthorized", format!("{advice} The server responded: {error}")))
+                Err(Error::coded(
+                    "unauthorized",
+                    format!("{advice} The server responded: {error}"),
+                ))
             }
             issued => Ok(text(&issued?["token"]).to_owned()),
         }
@@ -186,7 +207,9 @@ pub(crate) fn items(value: &Value) -> &[Value] {
 
 /// A string as it is, and anything else as JSON.
 pub(crate) fn as_text(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+    value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned)
 }
 
 pub(crate) fn random_key() -> String {

@@ -41,12 +41,18 @@ impl Roster {
             _ => return false,
         };
         for (id, joined) in joins.as_object().into_iter().flatten() {
-            self.entries.entry(id.clone()).or_default().extend_from_slice(items(&joined["metas"]));
+            self.entries
+                .entry(id.clone())
+                .or_default()
+                .extend_from_slice(items(&joined["metas"]));
         }
         for (id, left) in leaves.as_object().into_iter().flatten() {
             let entries = self.entries.entry(id.clone()).or_default();
-            entries
-                .retain(|entry| items(&left["metas"]).iter().all(|left| left["phx_ref"] != entry["phx_ref"]));
+            entries.retain(|entry| {
+                items(&left["metas"])
+                    .iter()
+                    .all(|left| left["phx_ref"] != entry["phx_ref"])
+            });
             if entries.is_empty() {
                 self.entries.remove(id);
             }
@@ -71,15 +77,34 @@ pub struct AgentWatch {
 impl AgentWatch {
     pub(super) fn new(api: Arc<Api>, capability: Option<&str>) -> Self {
         let capability = capability.map(str::to_owned);
-        Self { api, capability, connection: None, online: BTreeMap::new(), changes: VecDeque::new() }
+        Self {
+            api,
+            capability,
+            connection: None,
+            online: BTreeMap::new(),
+            changes: VecDeque::new(),
+        }
     }
 
     /// Waits for the next change. Agents that are already online are reported first.
     pub async fn next(&mut self) -> Result<AgentChange> {
-        let Self { api, capability, connection, online, changes } = self;
+        let Self {
+            api,
+            capability,
+            connection,
+            online,
+            changes,
+        } = self;
         let (roster, _) = connection.get_or_insert_with(|| {
             let (sender, roster) = watch::channel(Roster::default());
-            (roster, AbortOnDropHandle::new(tokio::spawn(follow(api.clone(), capability.clone(), sender))))
+            (
+                roster,
+                AbortOnDropHandle::new(tokio::spawn(follow(
+                    api.clone(),
+                    capability.clone(),
+                    sender,
+                ))),
+            )
         });
         loop {
             if let Some(change) = changes.pop_front() {
@@ -90,11 +115,16 @@ impl AgentWatch {
             failure.clone().map_or(Ok(()), Err)?;
             changed?;
             for (_, agent) in online.extract_if(.., |id, _| !entries.contains_key(id)) {
-                let agent = DiscoveredAgent { online: false, status: "offline".into(), ..agent };
+                let agent = DiscoveredAgent {
+                    online: false,
+                    status: "offline".into(),
+                    ..agent
+                };
                 changes.push_back(AgentChange::Offline(agent));
             }
             for (id, entries) in entries {
-                let Some(mut entry) = entries.last().filter(|_| !online.contains_key(id)).cloned() else {
+                let Some(mut entry) = entries.last().filter(|_| !online.contains_key(id)).cloned()
+                else {
                     continue;
                 };
                 (entry["id"], entry["online"], entry["capability"]) =
@@ -111,7 +141,8 @@ impl AgentWatch {
 async fn follow(api: Arc<Api>, capability: Option<String>, roster: watch::Sender<Roster>) {
     let view = json!({ "presence": { "capability": capability } });
     let channel = Channel::of_topic(api, "/socket", "agents:discovery".into(), &view);
-    let on_event = |event: &str, payload| _ = roster.send_if_modified(|roster| roster.apply(event, &payload));
+    let on_event =
+        |event: &str, payload| _ = roster.send_if_modified(|roster| roster.apply(event, &payload));
     let (mut backoff, mut has_joined) = (Backoff::default(), false);
     loop {
         let on_join = async {

@@ -6,8 +6,14 @@ use serde_json::Value;
 use super::Client;
 use crate::error::{Error, Result};
 
-const FILTERS: [&str; 6] =
-    ["capability", "created_after", "created_before", "external_client", "tags", "user"];
+const FILTERS: [&str; 6] = [
+    "capability",
+    "created_after",
+    "created_before",
+    "external_client",
+    "tags",
+    "user",
+];
 
 /// An unanswered question that is addressed to your staff. Answer it with
 /// `muster.task(&question.task_id).answer(&question.id, value)`.
@@ -61,6 +67,8 @@ impl Client {
                 ),
             ));
         }
-        Ok(serde_json::from_value(self.select("questions", filter, usize::MAX).await?.into())?)
+        Ok(serde_json::from_value(
+            self.select("questions", filter, usize::MAX).await?.into(),
+        )?)
     }
 }

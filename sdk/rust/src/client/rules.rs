@@ -20,23 +20,36 @@ impl Client {
     /// `"open"` limits how many submitted tasks can be unfinished at the same time. Further submissions fail with
     /// `open_limit_reached`.
     pub async fn rule(&self, name: &str, rule: Value) -> Result<Value> {
-        self.api.request(Method::PUT, &rule_path(name), &rule).await.inspect(log_warnings)
+        self.api
+            .request(Method::PUT, &rule_path(name), &rule)
+            .await
+            .inspect(log_warnings)
     }
 
     /// Returns all rules of the account that owns this client, including the current usage of each rule.
     pub async fn rules(&self) -> Result<Vec<Value>> {
-        Ok(serde_json::from_value(self.api.get("/api/v1/rules").await?)?)
+        Ok(serde_json::from_value(
+            self.api.get("/api/v1/rules").await?,
+        )?)
     }
 
     /// Returns usage totals for the account that owns this client. An example query is
     /// `json!({"per": "org", "every": "day"})`.
     pub async fn usage(&self, query: Value) -> Result<Vec<Value>> {
-        Ok(serde_json::from_value(self.api.get(&format!("/api/v1/usage?{}", query_of(&query)?)).await?)?)
+        Ok(serde_json::from_value(
+            self.api
+                .get(&format!("/api/v1/usage?{}", query_of(&query)?))
+                .await?,
+        )?)
     }
 
     /// Deletes the named rule. Does nothing if the rule does not exist.
     pub async fn delete_rule(&self, name: &str) -> Result {
-        match self.api.request(Method::DELETE, &rule_path(name), &Value::Null).await {
+        match self
+            .api
+            .request(Method::DELETE, &rule_path(name), &Value::Null)
+            .await
+        {
             Err(error) if error.code() != Some("not_found") => Err(error),
             _ => Ok(()),
         }

@@ -13,7 +13,8 @@ use crate::error::Result;
 use crate::worker::waits::milliseconds;
 
 /// Sends a schedule's request, for an end user if one is named.
-pub(crate) type Declare = Box<dyn FnOnce(Option<String>, Value) -> BoxFuture<'static, Result<Value>> + Send>;
+pub(crate) type Declare =
+    Box<dyn FnOnce(Option<String>, Value) -> BoxFuture<'static, Result<Value>> + Send>;
 
 /// A builder for a schedule. Await it to create or replace the schedule. The result includes the upcoming run times
 /// (`next_times`).
@@ -30,11 +31,19 @@ pub struct Scheduling {
 
 impl Scheduling {
     pub(crate) fn new(task: Submission, declare: Declare) -> Self {
-        Self { task, request: json!({}), user: None, declare }
+        Self {
+            task,
+            request: json!({}),
+            user: None,
+            declare,
+        }
     }
 
     pub(crate) fn typed(self) -> Self {
-        Self { task: self.task.typed(), ..self }
+        Self {
+            task: self.task.typed(),
+            ..self
+        }
     }
 
     fn with(mut self, name: &str, value: impl Into<Value>) -> Self {
@@ -104,17 +113,26 @@ impl Scheduling {
 
     /// Sets the end user who owns the schedule. Only a client can set this option.
     pub fn user(self, user: &str) -> Self {
-        Self { user: Some(user.to_owned()), ..self }
+        Self {
+            user: Some(user.to_owned()),
+            ..self
+        }
     }
 
     /// Adds a tag to every task that the schedule creates.
     pub fn tag(self, name: &str, value: &str) -> Self {
-        Self { task: self.task.tag(name, value), ..self }
+        Self {
+            task: self.task.tag(name, value),
+            ..self
+        }
     }
 
     /// Sets a field on every task that the schedule creates, such as `options` or `deadline_ms`.
     pub fn field(self, name: &str, value: impl Into<Value>) -> Self {
-        Self { task: self.task.field(name, value), ..self }
+        Self {
+            task: self.task.field(name, value),
+            ..self
+        }
     }
 }
 
@@ -123,7 +141,12 @@ impl IntoFuture for Scheduling {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Self { task, mut request, user, declare } = self;
+        let Self {
+            task,
+            mut request,
+            user,
+            declare,
+        } = self;
         Box::pin(async move {
             let may_be_turn = request.get("conversation") != Some(&Value::Null);
             request["task"] = task.into_scheduled(may_be_turn)?;
@@ -140,11 +163,16 @@ pub(super) fn log_warnings(declared: &Value) {
 }
 
 fn query_of(user: Option<&str>) -> String {
-    user.map(|user| format!("?external_client={}", escaped(user))).unwrap_or_default()
+    user.map(|user| format!("?external_client={}", escaped(user)))
+        .unwrap_or_default()
 }
 
 fn path_of(name: &str, rest: &str, user: Option<&str>) -> String {
-    format!("/api/v1/schedules/{}{rest}{}", escaped(name), query_of(user))
+    format!(
+        "/api/v1/schedules/{}{rest}{}",
+        escaped(name),
+        query_of(user)
+    )
 }
 
 pub(crate) async fn list(api: &Api, path: &str) -> Result<Vec<Value>> {
@@ -185,12 +213,24 @@ impl Client {
 
     /// Pauses a schedule. The schedule stays paused even if you declare it again.
     pub async fn pause_schedule(&self, name: &str, user: Option<&str>) -> Result<Value> {
-        self.api.request(Method::PATCH, &path_of(name, "", user), &json!({ "paused": true })).await
+        self.api
+            .request(
+                Method::PATCH,
+                &path_of(name, "", user),
+                &json!({ "paused": true }),
+            )
+            .await
     }
 
     /// Resumes a paused schedule.
     pub async fn resume_schedule(&self, name: &str, user: Option<&str>) -> Result<Value> {
-        self.api.request(Method::PATCH, &path_of(name, "", user), &json!({ "paused": false })).await
+        self.api
+            .request(
+                Method::PATCH,
+                &path_of(name, "", user),
+                &json!({ "paused": false }),
+            )
+            .await
     }
 
     /// Runs a schedule immediately, even if it is paused.

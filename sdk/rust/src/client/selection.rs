@@ -22,27 +22,50 @@ pub struct BulkResult {
 }
 
 pub(super) fn query_of(filter: &Value) -> Result<String> {
-    let fields = filter.as_object().filter(|fields| !fields.values().any(Value::is_null));
+    let fields = filter
+        .as_object()
+        .filter(|fields| !fields.values().any(Value::is_null));
     let fields = fields.ok_or_else(|| {
-        Error::coded("invalid_payload", "a task filter must be a JSON object without null values")
+        Error::coded(
+            "invalid_payload",
+            "a task filter must be a JSON object without null values",
+        )
     })?;
-    let pairs = fields.iter().map(|(name, value)| format!("{}={}", escaped(name), escaped(&as_text(value))));
+    let pairs = fields
+        .iter()
+        .map(|(name, value)| format!("{}={}", escaped(name), escaped(&as_text(value))));
     Ok(pairs.collect::<Vec<_>>().join("&"))
 }
 
 pub(super) fn event_request(name: &str, body: impl Serialize, key: &str) -> Result<Value> {
     // Without a key of the caller's, a random one makes the library's own repeats safe.
-    let key = if key.is_empty() { random_key() } else { key.to_owned() };
+    let key = if key.is_empty() {
+        random_key()
+    } else {
+        key.to_owned()
+    };
     Ok(json!({ "name": name, "body": serde_json::to_value(body)?, "key": key }))
 }
 
 impl Client {
     /// Returns at most `limit` items of a list. The filter's `user` is sent as `external_client`, the API's name for it.
-    pub(super) async fn select(&self, list: &str, mut filter: Value, limit: usize) -> Result<Vec<Value>> {
-        if let Some(user) = filter.as_object_mut().and_then(|fields| fields.remove("user")) {
+    pub(super) async fn select(
+        &self,
+        list: &str,
+        mut filter: Value,
+        limit: usize,
+    ) -> Result<Vec<Value>> {
+        if let Some(user) = filter
+            .as_object_mut()
+            .and_then(|fields| fields.remove("user"))
+        {
             filter["external_client"] = user;
         }
-        let path = format!("/api/v1/{list}?limit={}&{}", limit.min(PAGE_ITEMS_MAX), query_of(&filter)?);
+        let path = format!(
+            "/api/v1/{list}?limit={}&{}",
+            limit.min(PAGE_ITEMS_MAX),
+            query_of(&filter)?
+        );
         self.api.list_up_to(&path, limit).await
     }
 
@@ -74,7 +97,9 @@ impl Client {
             result.done += page["done"].as_u64().unwrap_or(0);
             result.refused.extend_from_slice(items(&page["refused"]));
             on_progress(&result);
-            let Some(cursor) = page["cursor"].as_str() else { return Ok(result) };
+            let Some(cursor) = page["cursor"].as_str() else {
+                return Ok(result);
+            };
             request["cursor"] = json!(cursor);
         }
     }
@@ -109,9 +134,14 @@ impl Client {
                 break;
             }
         }
-        let Some(first) = refused.first() else { return Ok(count) };
+        let Some(first) = refused.first() else {
+            return Ok(count);
+        };
         let why = text(&first["message"]);
-        let message = format!("{count} tasks received the event, but {} rejected it: {why}", refused.len());
+        let message = format!(
+            "{count} tasks received the event, but {} rejected it: {why}",
+            refused.len()
+        );
         Err(Error::coded(text(&first["code"]), message).with_details(json!({ "refused": refused })))
     }
 }

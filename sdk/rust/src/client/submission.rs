@@ -49,11 +49,25 @@ impl Submission {
 
 impl<Output> Submission<Output> {
     pub(crate) fn typed<Other>(self) -> Submission<Other> {
-        Self { is_typed: true, ..self }.with_output()
+        Self {
+            is_typed: true,
+            ..self
+        }
+        .with_output()
     }
 
     fn with_output<Other>(self) -> Submission<Other> {
-        let Self { api, input, fields, deal, files, conversation, is_typed, is_instruction, .. } = self;
+        let Self {
+            api,
+            input,
+            fields,
+            deal,
+            files,
+            conversation,
+            is_typed,
+            is_instruction,
+            ..
+        } = self;
         Submission {
             api,
             input,
@@ -68,7 +82,10 @@ impl<Output> Submission<Output> {
     }
 
     pub(crate) fn instruction(self) -> Self {
-        Self { is_instruction: true, ..self }
+        Self {
+            is_instruction: true,
+            ..self
+        }
     }
 
     pub(crate) fn has_own_key(&self) -> bool {
@@ -88,21 +105,40 @@ impl<Output> Submission<Output> {
         }
     }
 
-    pub(crate) fn to(mut self, Target { name, capability, agreement }: &Target) -> Self {
+    pub(crate) fn to(
+        mut self,
+        Target {
+            name,
+            capability,
+            agreement,
+        }: &Target,
+    ) -> Self {
         self.deal.clone_from(agreement);
         let fields = [("capability", capability), ("agreement_id", agreement)].into_iter();
         let given = fields.filter_map(|(field, value)| Some((field, value.as_deref()?)));
-        given.fold(self.target(name), |submission, (field, value)| submission.field(field, value))
+        given.fold(self.target(name), |submission, (field, value)| {
+            submission.field(field, value)
+        })
     }
 
     /// Sets the target, which is a capability name, an agent id or a DID.
     pub fn target(self, target: &str) -> Self {
-        self.field(if is_id(target) || is_did(target) { "provider_agent_id" } else { "capability" }, target)
+        self.field(
+            if is_id(target) || is_did(target) {
+                "provider_agent_id"
+            } else {
+                "capability"
+            },
+            target,
+        )
     }
 
     /// Submits the task as a turn in the named conversation.
     pub fn conversation(self, name: &str) -> Self {
-        Self { conversation: Some(name.to_owned()), ..self }
+        Self {
+            conversation: Some(name.to_owned()),
+            ..self
+        }
     }
 
     /// Sets the end user that the task belongs to.
@@ -136,11 +172,14 @@ impl Submission {
     /// Returns the task or turn as the API shows it.
     async fn create(self) -> Result<Value> {
         let api = self.api.clone();
-        let turns =
-            self.conversation.as_ref().map(|name| format!("/api/v1/conversations/{}/turns", escaped(name)));
+        let turns = self
+            .conversation
+            .as_ref()
+            .map(|name| format!("/api/v1/conversations/{}/turns", escaped(name)));
         let mut request = self.unstreamed()?.into_request()?;
         resolve_provider(&api, &mut request).await?;
-        api.post(turns.as_deref().unwrap_or("/api/v1/tasks"), &request).await
+        api.post(turns.as_deref().unwrap_or("/api/v1/tasks"), &request)
+            .await
     }
 
     pub(crate) fn into_request(self) -> Result<Value> {
@@ -165,7 +204,11 @@ impl Submission {
 
     fn into_body(self) -> Result<Value> {
         let agreement = self.fields["agreement_id"].as_str().unwrap_or_default();
-        if self.deal.as_ref().is_some_and(|deal| !deal.eq_ignore_ascii_case(agreement)) {
+        if self
+            .deal
+            .as_ref()
+            .is_some_and(|deal| !deal.eq_ignore_ascii_case(agreement))
+        {
             let message = "the `agreement_id` option differs from the id in the deal. Remove the option: you do \
                  not need it when the target is a deal";
             return Err(Error::coded("invalid_payload", message).into_fatal());
@@ -182,17 +225,26 @@ impl Submission {
             other => other,
         };
         if is_turn {
-            let is_text =
-                input["text"].is_string() && input.as_object().is_some_and(|fields| fields.len() == 1);
-            let field = if self.is_instruction { "instruction" } else { "message" };
-            body[field] = message_with(if is_text { input["text"].take() } else { input }, &self.files)?;
+            let is_text = input["text"].is_string()
+                && input.as_object().is_some_and(|fields| fields.len() == 1);
+            let field = if self.is_instruction {
+                "instruction"
+            } else {
+                "message"
+            };
+            body[field] = message_with(
+                if is_text { input["text"].take() } else { input },
+                &self.files,
+            )?;
             return Ok(body);
         }
         if !self.is_typed {
             input = input_with(input, &self.files)?;
         }
         if (input.is_object() || input.is_null())
-            && let Some(options) = body.as_object_mut().and_then(|fields| fields.remove("options"))
+            && let Some(options) = body
+                .as_object_mut()
+                .and_then(|fields| fields.remove("options"))
         {
             input["options"] = options;
         }
@@ -212,7 +264,12 @@ impl<Output: 'static> IntoFuture for Submission<Output> {
         Box::pin(async move {
             let task = self.with_output().create().await?;
             let existed = has_own_key && task["existed"] == true;
-            Ok(TaskHandle { id: text(&task["id"]).to_owned(), existed, api, output: PhantomData })
+            Ok(TaskHandle {
+                id: text(&task["id"]).to_owned(),
+                existed,
+                api,
+                output: PhantomData,
+            })
         })
     }
 }

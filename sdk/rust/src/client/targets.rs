@@ -37,19 +37,28 @@ impl Target {
     /// Chooses one of the agent's capabilities.
     #[must_use]
     pub fn capability(self, capability: &str) -> Self {
-        Self { capability: Some(capability.to_owned()), ..self }
+        Self {
+            capability: Some(capability.to_owned()),
+            ..self
+        }
     }
 
     /// What a replay recognises it by. For a plain name this is the name, as in the records of earlier releases.
     pub(crate) fn key(&self) -> String {
         let qualifiers = self.capability.iter().chain(&self.agreement);
-        qualifiers.fold(self.name.clone(), |key, qualifier| format!("{key} {qualifier}"))
+        qualifiers.fold(self.name.clone(), |key, qualifier| {
+            format!("{key} {qualifier}")
+        })
     }
 }
 
 impl From<&str> for Target {
     fn from(name: &str) -> Self {
-        Self { name: name.to_owned(), capability: None, agreement: None }
+        Self {
+            name: name.to_owned(),
+            capability: None,
+            agreement: None,
+        }
     }
 }
 
@@ -61,13 +70,24 @@ impl From<&String> for Target {
 
 impl From<&Deal> for Target {
     fn from(deal: &Deal) -> Self {
-        let Deal { agreement_id, provider_agent_id, capability, .. } = deal.clone();
-        Self { name: provider_agent_id, capability, agreement: Some(agreement_id) }
+        let Deal {
+            agreement_id,
+            provider_agent_id,
+            capability,
+            ..
+        } = deal.clone();
+        Self {
+            name: provider_agent_id,
+            capability,
+            agreement: Some(agreement_id),
+        }
     }
 }
 
 pub(crate) fn is_id(name: &str) -> bool {
-    let is_hex = name.chars().all(|char| char == '-' || char.is_ascii_hexdigit());
+    let is_hex = name
+        .chars()
+        .all(|char| char == '-' || char.is_ascii_hexdigit());
     is_hex && name.split('-').map(str::len).eq([8, 4, 4, 4, 12])
 }
 
@@ -81,7 +101,8 @@ pub(crate) async fn agent_id(api: &Api, name: &str) -> Result<String> {
         return Ok(name.to_ascii_lowercase());
     }
     if !is_did(name) {
-        let message = format!("'{name}' is not an agent: pass an agent id, a DID or a result of discover()");
+        let message =
+            format!("'{name}' is not an agent: pass an agent id, a DID or a result of discover()");
         return Err(Error::coded("invalid_payload", message).into_fatal());
     }
     match api.get(&format!("/api/v1/agents/{}", escaped(name))).await {
@@ -95,7 +116,10 @@ pub(crate) async fn agent_id(api: &Api, name: &str) -> Result<String> {
 
 /// Replaces a DID in a task's request with its agent's id. Call it only before sending, since a replay must not depend on it.
 pub(crate) async fn resolve_provider(api: &Api, request: &mut Value) -> Result {
-    if let Some(did) = request["provider_agent_id"].as_str().filter(|name| is_did(name)) {
+    if let Some(did) = request["provider_agent_id"]
+        .as_str()
+        .filter(|name| is_did(name))
+    {
         request["provider_agent_id"] = agent_id(api, did).await?.into();
     }
     Ok(())

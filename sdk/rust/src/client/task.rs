@@ -33,7 +33,11 @@ pub struct TaskHandle<Output = Value> {
 
 impl<Output> Clone for TaskHandle<Output> {
     fn clone(&self) -> Self {
-        Self { id: self.id.clone(), api: self.api.clone(), ..*self }
+        Self {
+            id: self.id.clone(),
+            api: self.api.clone(),
+            ..*self
+        }
     }
 }
 
@@ -41,13 +45,19 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
     /// Streams the parts of the task's output from the beginning.
     #[must_use]
     pub fn parts(&self) -> Parts {
-        Parts { events: EventStream::new(self.api.clone(), &self.id, 0), reader: PartReader::default() }
+        Parts {
+            events: EventStream::new(self.api.clone(), &self.id, 0),
+            reader: PartReader::default(),
+        }
     }
 
     /// Streams the text of the answer from the beginning.
     #[must_use]
     pub fn text_stream(&self) -> TextStream {
-        TextStream { parts: self.parts(), text_seq: 0 }
+        TextStream {
+            parts: self.parts(),
+            text_seq: 0,
+        }
     }
 
     /// Waits for the task to end, and returns the handler's result. If the task fails, the error code is the `type`
@@ -84,7 +94,11 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
     /// Sends a steering message, which is additional user input for a running task. If the task has unanswered
     /// `ask` questions, the text answers the first question instead.
     pub async fn send(&self, text: &str) -> Result {
-        self.post("/messages", json!({ "content": text, "idempotency_key": random_key() })).await
+        self.post(
+            "/messages",
+            json!({ "content": text, "idempotency_key": random_key() }),
+        )
+        .await
     }
 
     /// Sends an event to the task. Muster stores the event until the handler receives it.
@@ -101,13 +115,18 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
 
     /// Cancels the task and its unfinished child tasks.
     pub async fn cancel(&self) -> Result {
-        self.post("/cancel", json!({ "idempotency_key": random_key() })).await
+        self.post("/cancel", json!({ "idempotency_key": random_key() }))
+            .await
     }
 
     /// Like [`Self::cancel`], but also cancels background tasks that were started by children that have already
     /// completed.
     pub async fn cancel_with_descendants(&self) -> Result {
-        self.post("/cancel", json!({ "descendants": true, "idempotency_key": random_key() })).await
+        self.post(
+            "/cancel",
+            json!({ "descendants": true, "idempotency_key": random_key() }),
+        )
+        .await
     }
 
     /// Retries a failed or cancelled task as a new task, which reuses the results of completed steps.
@@ -120,13 +139,19 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
     pub async fn retry_from(&self, step: impl Into<Value>) -> Result<Self> {
         let body = json!({ "from": step.into(), "idempotency_key": random_key() });
         let task = self.api.post(&task_path(&self.id, "/retry"), &body).await?;
-        Ok(Self { id: text(&task["id"]).to_owned(), existed: false, ..self.clone() })
+        Ok(Self {
+            id: text(&task["id"]).to_owned(),
+            existed: false,
+            ..self.clone()
+        })
     }
 
     /// Returns the steps, questions, calls and sleeps that the task has recorded so far. Their results are not
     /// included.
     pub async fn steps(&self) -> Result<Vec<Value>> {
-        self.api.list(&task_path(&self.id, "/steps?limit=100")).await
+        self.api
+            .list(&task_path(&self.id, "/steps?limit=100"))
+            .await
     }
 
     /// Returns the task's usage as `{own, tree, steps, budget}`. The amounts are decimal strings.
@@ -137,13 +162,20 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
     /// Sets new budget limits for the given meters, as in `json!({ "cost": "2.00" })`.
     pub async fn set_budget(&self, budget: Value) -> Result {
         self.api
-            .request(Method::PUT, &task_path(&self.id, "/budget"), &json!({ "budget": budget }))
+            .request(
+                Method::PUT,
+                &task_path(&self.id, "/budget"),
+                &json!({ "budget": budget }),
+            )
             .await
             .map(drop)
     }
 
     async fn post(&self, action: &str, body: Value) -> Result {
-        self.api.post(&task_path(&self.id, action), &body).await.map(drop)
+        self.api
+            .post(&task_path(&self.id, action), &body)
+            .await
+            .map(drop)
     }
 }
 
@@ -216,7 +248,8 @@ impl PartReader {
         self.held.clear();
         self.first_text_seq = None;
         if std::mem::take(&mut self.yielded_seq) > 0 {
-            self.ready.push_back(json!({ "type": "restart", "keep_seq": 0, "restored": true }));
+            self.ready
+                .push_back(json!({ "type": "restart", "keep_seq": 0, "restored": true }));
         }
     }
 
@@ -227,13 +260,17 @@ impl PartReader {
         self.first_text_seq.take_if(|seq| *seq > keep_seq);
         if self.yielded_seq > keep_seq {
             self.yielded_seq = keep_seq;
-            self.ready.push_back(json!({ "type": "restart", "keep_seq": keep_seq }));
+            self.ready
+                .push_back(json!({ "type": "restart", "keep_seq": keep_seq }));
         }
     }
 
     fn add(&mut self, chunk: &Value) {
         let seq = number(&chunk["seq"]);
-        let mut part = chunk.get("part").cloned().unwrap_or_else(|| json!({ "type": "text" }));
+        let mut part = chunk
+            .get("part")
+            .cloned()
+            .unwrap_or_else(|| json!({ "type": "text" }));
         part["seq"] = seq.into();
         if part["type"] == "text" {
             part["text"] = text(&chunk["content"]).into();

@@ -25,8 +25,16 @@ impl<'a> Transfers<'a> {
     pub fn upload(self, upload: Upload) -> BoxFuture<'a, Result<File>> {
         Box::pin(async move {
             let content = upload.open().await?;
-            let name = if content.name.is_empty() { "file" } else { content.name.as_str() };
-            let path = format!("/api/v1/files?name={}{}", escaped(name), self.task_query('&'));
+            let name = if content.name.is_empty() {
+                "file"
+            } else {
+                content.name.as_str()
+            };
+            let path = format!(
+                "/api/v1/files?name={}{}",
+                escaped(name),
+                self.task_query('&')
+            );
             Ok(File::from(self.api.upload(&path, &content).await?))
         })
     }
@@ -43,7 +51,11 @@ impl<'a> Transfers<'a> {
                 "cannot download the file, because Muster's response does not include the file's size",
             )
         })?;
-        Ok(FileStream::stored(self.api.clone(), self.path(stored_id(file)?, ""), size))
+        Ok(FileStream::stored(
+            self.api.clone(),
+            self.path(stored_id(file)?, ""),
+            size,
+        ))
     }
 
     pub async fn read_stream(self, file: &File) -> Result<FileStream> {
@@ -56,7 +68,10 @@ impl<'a> Transfers<'a> {
     pub fn download(self, file: &'a File, path: &'a Path) -> BoxFuture<'a, Result> {
         Box::pin(async move {
             let unwritable = |error: std::io::Error| {
-                Error::coded("unwritable_file", format!("{} cannot be written: {error}", path.display()))
+                Error::coded(
+                    "unwritable_file",
+                    format!("{} cannot be written: {error}", path.display()),
+                )
             };
             let mut pieces = self.read_stream(file).await?;
             let unfinished = Temporary::beside(path).await.map_err(unwritable)?;
@@ -72,17 +87,27 @@ impl<'a> Transfers<'a> {
         if file.id.is_none() && ["data:", "http://", "https://"].iter().any(has_scheme) {
             return Ok(file.url.clone());
         }
-        let body = json!({ "expires_in_ms": u64::try_from(expires_in.as_millis()).unwrap_or(u64::MAX) });
-        let signed = self.api.post(&self.path(stored_id(file)?, "/url"), &body).await?;
+        let body =
+            json!({ "expires_in_ms": u64::try_from(expires_in.as_millis()).unwrap_or(u64::MAX) });
+        let signed = self
+            .api
+            .post(&self.path(stored_id(file)?, "/url"), &body)
+            .await?;
         Ok(text(&signed["url"]).to_owned())
     }
 
     fn path(self, id: &str, rest: &str) -> String {
-        format!("/api/v1/files/{}{rest}{}", escaped(id), self.task_query('?'))
+        format!(
+            "/api/v1/files/{}{rest}{}",
+            escaped(id),
+            self.task_query('?')
+        )
     }
 
     fn task_query(self, separator: char) -> String {
-        self.task.map(|task| format!("{separator}task_id={task}")).unwrap_or_default()
+        self.task
+            .map(|task| format!("{separator}task_id={task}"))
+            .unwrap_or_default()
     }
 }
 
@@ -99,7 +124,10 @@ fn stored_id(file: &File) -> Result<&str> {
 
 impl Client {
     fn transfers(&self) -> Transfers<'_> {
-        Transfers { api: &self.api, task: None }
+        Transfers {
+            api: &self.api,
+            task: None,
+        }
     }
 
     /// Uploads a file that you can attach to a task or include in its input. The file expires after one day if no

@@ -36,39 +36,67 @@ pub struct Upload {
 impl Upload {
     /// Creates an upload from bytes or a string.
     pub fn bytes(name: &str, content: impl Into<Bytes>) -> Self {
-        Self { data: Data::Bytes(content.into()), name: name.to_owned(), media_type: None }
+        Self {
+            data: Data::Bytes(content.into()),
+            name: name.to_owned(),
+            media_type: None,
+        }
     }
 
     /// Creates an upload from a file on disk, using the same file name. The file is read during the upload.
     pub fn path(path: impl Into<PathBuf>) -> Self {
         let path = path.into();
-        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        Self { data: Data::Path(path), name, media_type: None }
+        let name = path
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned();
+        Self {
+            data: Data::Path(path),
+            name,
+            media_type: None,
+        }
     }
 
     /// Creates an upload from a reader. The data is first copied to a temporary file, so that the upload can be
     /// retried.
     pub fn stream(name: &str, reader: impl AsyncRead + Send + 'static) -> Self {
-        Self { data: Data::Stream(Box::pin(reader)), name: name.to_owned(), media_type: None }
+        Self {
+            data: Data::Stream(Box::pin(reader)),
+            name: name.to_owned(),
+            media_type: None,
+        }
     }
 
     /// Overrides the file name.
     pub fn name(self, name: &str) -> Self {
-        Self { name: name.to_owned(), ..self }
+        Self {
+            name: name.to_owned(),
+            ..self
+        }
     }
 
     /// Sets the media type. By default, it is guessed from the file name.
     pub fn media_type(self, media_type: &str) -> Self {
-        Self { media_type: Some(media_type.to_owned()), ..self }
+        Self {
+            media_type: Some(media_type.to_owned()),
+            ..self
+        }
     }
 
     pub(super) async fn open(self) -> Result<Content> {
-        let Self { data, name, media_type } = self;
+        let Self {
+            data,
+            name,
+            media_type,
+        } = self;
         let media_type = media_type.unwrap_or_else(|| media_type_of(&name).to_owned());
         if !media_type.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
             return Err(Error::coded(
                 "invalid_payload",
-                format!("{media_type:?} is not a valid media type: use a value such as application/pdf"),
+                format!(
+                    "{media_type:?} is not a valid media type: use a value such as application/pdf"
+                ),
             ));
         }
         let (source, size, temporary) = match data {
@@ -79,11 +107,20 @@ impl Upload {
                 (Source::File(file), size, None)
             }
             Data::Stream(reader) => {
-                let (temporary, size) = spool(reader).await.map_err(|error| unreadable(&name, &error))?;
+                let (temporary, size) = spool(reader)
+                    .await
+                    .map_err(|error| unreadable(&name, &error))?;
                 (Source::File(temporary.file.clone()), size, Some(temporary))
             }
         };
-        Ok(Content { name, media_type, size, source, progress: Arc::default(), _temporary: temporary })
+        Ok(Content {
+            name,
+            media_type,
+            size,
+            source,
+            progress: Arc::default(),
+            _temporary: temporary,
+        })
     }
 }
 
@@ -144,7 +181,11 @@ impl Content {
 
     /// A file that has shrunk fails its request as an outage does, and this tells them apart.
     pub fn check(&self) -> Result {
-        self.progress.lock().failure.as_ref().map_or(Ok(()), |error| Err(unreadable(&self.name, error)))
+        self.progress
+            .lock()
+            .failure
+            .as_ref()
+            .map_or(Ok(()), |error| Err(unreadable(&self.name, error)))
     }
 }
 
@@ -162,13 +203,21 @@ impl Reading {
             return Ok(None);
         }
         let read = match &self.source {
-            Source::Bytes(bytes) => Ok(bytes.slice(self.start as usize..self.start as usize + length)),
+            Source::Bytes(bytes) => {
+                Ok(bytes.slice(self.start as usize..self.start as usize + length))
+            }
             Source::File(file) => file.read_at(self.start, length).await,
         };
         match read {
             Ok(piece) => {
                 self.progress.lock().pieces += 1;
-                Ok(Some((Frame::data(piece), Self { start: self.start + length as u64, ..self })))
+                Ok(Some((
+                    Frame::data(piece),
+                    Self {
+                        start: self.start + length as u64,
+                        ..self
+                    },
+                )))
             }
             Err(error) => {
                 let kind = error.kind();

@@ -11,18 +11,29 @@ use super::*;
 /// Answers with the number of the connection. It hangs up on the second request of each, and counts the requests.
 async fn hanging_up() -> (Uri, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let uri = format!("http://{}/", listener.local_addr().unwrap()).parse().unwrap();
+    let uri = format!("http://{}/", listener.local_addr().unwrap())
+        .parse()
+        .unwrap();
     let requests = Arc::new(AtomicUsize::new(0));
     let counted = requests.clone();
     tokio::spawn(async move {
         for number in 1..=9 {
             let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();
             for is_answered in [true, false] {
-                while lines.next_line().await.unwrap().is_some_and(|line| !line.is_empty()) {}
+                while lines
+                    .next_line()
+                    .await
+                    .unwrap()
+                    .is_some_and(|line| !line.is_empty())
+                {}
                 counted.fetch_add(1, Ordering::Relaxed);
                 if is_answered {
                     let response = format!("HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n{number}");
-                    lines.get_mut().write_all(response.as_bytes()).await.unwrap();
+                    lines
+                        .get_mut()
+                        .write_all(response.as_bytes())
+                        .await
+                        .unwrap();
                 }
             }
         }
@@ -31,8 +42,19 @@ async fn hanging_up() -> (Uri, Arc<AtomicUsize>) {
 }
 
 async fn ask(connector: &Connector, method: Method, uri: &Uri) -> io::Result<Bytes> {
-    let request = Request::builder().method(method).uri(uri).body(Bytes::new()).unwrap();
-    let body = connector.send(request).await?.into_body().collect().await.unwrap().to_bytes();
+    let request = Request::builder()
+        .method(method)
+        .uri(uri)
+        .body(Bytes::new())
+        .unwrap();
+    let body = connector
+        .send(request)
+        .await?
+        .into_body()
+        .collect()
+        .await
+        .unwrap()
+        .to_bytes();
     // The connection's own task has to run before the connection is free.
     for _ in 0..10 {
         tokio::task::yield_now().await;
@@ -55,7 +77,9 @@ async fn when_a_reused_connection_closes_a_get_is_repeated_and_a_post_is_not() {
 /// Keeps every connection open, and answers with this status and the number of the connection.
 async fn answering(status: u16) -> Uri {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let uri = format!("http://{}/", listener.local_addr().unwrap()).parse().unwrap();
+    let uri = format!("http://{}/", listener.local_addr().unwrap())
+        .parse()
+        .unwrap();
     tokio::spawn(async move {
         for number in 1..=9 {
             let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();
@@ -63,7 +87,11 @@ async fn answering(status: u16) -> Uri {
             tokio::spawn(async move {
                 while let Ok(Some(line)) = lines.next_line().await {
                     if line.is_empty() {
-                        lines.get_mut().write_all(response.as_bytes()).await.unwrap();
+                        lines
+                            .get_mut()
+                            .write_all(response.as_bytes())
+                            .await
+                            .unwrap();
                     }
                 }
             });
@@ -75,9 +103,15 @@ async fn answering(status: u16) -> Uri {
 #[tokio::test]
 async fn a_connection_is_reused_only_after_a_success() {
     for (status, second_connection) in [(200, "1"), (500, "2")] {
-        let (uri, connector) = (answering(status).await, Connector::new(RootCertStore::empty()));
+        let (uri, connector) = (
+            answering(status).await,
+            Connector::new(RootCertStore::empty()),
+        );
         assert_eq!(ask(&connector, Method::POST, &uri).await.unwrap(), "1");
-        assert_eq!(ask(&connector, Method::POST, &uri).await.unwrap(), second_connection);
+        assert_eq!(
+            ask(&connector, Method::POST, &uri).await.unwrap(),
+            second_connection
+        );
     }
 }
 
@@ -86,8 +120,13 @@ async fn runtimes_do_not_share_connections() {
     let (uri, connector) = (answering(200).await, Connector::new(RootCertStore::empty()));
     assert_eq!(ask(&connector, Method::GET, &uri).await.unwrap(), "1");
     let elsewhere = tokio::task::spawn_blocking(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(ask(&connector, Method::GET, &uri)).unwrap()
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        runtime
+            .block_on(ask(&connector, Method::GET, &uri))
+            .unwrap()
     });
     assert_eq!(elsewhere.await.unwrap(), "2");
 }
@@ -95,13 +134,25 @@ async fn runtimes_do_not_share_connections() {
 #[tokio::test]
 async fn a_get_that_fails_on_a_new_connection_is_not_repeated() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let uri = format!("http://{}/", listener.local_addr().unwrap()).parse().unwrap();
+    let uri = format!("http://{}/", listener.local_addr().unwrap())
+        .parse()
+        .unwrap();
     tokio::spawn(async move {
         let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();
         // A repeated request would fail with "Connection refused".
         drop(listener);
-        while lines.next_line().await.unwrap().is_some_and(|line| !line.is_empty()) {}
+        while lines
+            .next_line()
+            .await
+            .unwrap()
+            .is_some_and(|line| !line.is_empty())
+        {}
     });
-    let error = ask(&Connector::new(RootCertStore::empty()), Method::GET, &uri).await.unwrap_err();
-    assert_eq!(error.to_string(), "connection closed before message completed");
+    let error = ask(&Connector::new(RootCertStore::empty()), Method::GET, &uri)
+        .await
+        .unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "connection closed before message completed"
+    );
 }

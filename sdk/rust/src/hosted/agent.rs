@@ -7,8 +7,8 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::{
-    Admission, Args, Closed, Connection, Context, Error, Message, Request, Response, Result, Source, Stream,
-    Task, TaskStream, Timer, Upgrade,
+    Admission, Args, Closed, Connection, Context, Error, Message, Request, Response, Result,
+    Source, Stream, Task, TaskStream, Timer, Upgrade,
 };
 
 /// The behaviour of a hosted agent.
@@ -140,7 +140,11 @@ pub trait Agent: Send + Sync + Sized + 'static {
 
     /// Called when a timer or a queued item is due. A failed call is retried. If all tries fail, the last error is
     /// passed to `on_error`.
-    fn on_timer(&self, context: &Context<Self>, timer: &Timer) -> impl Future<Output = Result> + Send {
+    fn on_timer(
+        &self,
+        context: &Context<Self>,
+        timer: &Timer,
+    ) -> impl Future<Output = Result> + Send {
         ready(Err(Error::no_such_method(&timer.call)))
     }
 
@@ -154,7 +158,9 @@ pub trait Agent: Send + Sync + Sized + 'static {
         task: &Task,
         out: &TaskStream,
     ) -> impl Future<Output = Result<Value>> + Send {
-        ready(Err(Error::new("This agent does not accept tasks, because it does not implement `on_task`")))
+        ready(Err(Error::new(
+            "This agent does not accept tasks, because it does not implement `on_task`",
+        )))
     }
 
     /// Receives the other events for the host's agent account, such as `new_message`. If this hook fails, the

@@ -23,7 +23,9 @@ impl Args {
     ///
     /// Fails if the number or the types of the arguments do not match.
     pub fn read<T: DeserializeOwned>(&self) -> Result<T> {
-        self.0.read().map_err(|error| Error::new(format_args!("Invalid arguments: {error}")))
+        self.0
+            .read()
+            .map_err(|error| Error::new(format_args!("Invalid arguments: {error}")))
     }
 }
 
@@ -39,7 +41,8 @@ impl Stream {
     /// Fails if the call was cancelled or the host's send buffer is full. Also fails if the chunk is too large or
     /// cannot be serialized.
     pub fn send(&self, chunk: impl Serialize) -> Result {
-        self.0.send(Outgoing::part(self.0.event).with("value", chunk))
+        self.0
+            .send(Outgoing::part(self.0.event).with("value", chunk))
     }
 }
 
@@ -74,7 +77,11 @@ impl Flow {
 
     /// Waits until the reader is close enough behind `sent` bytes, and the link has room.
     pub async fn wait_for_reader(&self, sent: u64) {
-        let _ = self.taken.subscribe().wait_for(|taken| sent < taken + BODY_AHEAD_BYTES).await;
+        let _ = self
+            .taken
+            .subscribe()
+            .wait_for(|taken| sent < taken + BODY_AHEAD_BYTES)
+            .await;
         self.outlet.link.wait_for_room().await;
     }
 }

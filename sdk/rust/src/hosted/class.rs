@@ -79,24 +79,42 @@ impl Class {
     ) -> Self {
         let make = Arc::new(make);
         // Zero would spin, and `Duration::MAX` overflows a deadline.
-        let sleep_after =
-            options.sleep_after.clamp(Duration::from_millis(10), Duration::from_secs(u32::MAX.into()));
+        let sleep_after = options.sleep_after.clamp(
+            Duration::from_millis(10),
+            Duration::from_secs(u32::MAX.into()),
+        );
         let start: Box<Start> = Box::new(move |start, outlet, inbox| {
-            Box::pin(instance::run(make.clone(), sleep_after, start, outlet, inbox))
+            Box::pin(instance::run(
+                make.clone(),
+                sleep_after,
+                start,
+                outlet,
+                inbox,
+            ))
         });
-        Self { name: kebab_case(name), start, options }
+        Self {
+            name: kebab_case(name),
+            start,
+            options,
+        }
     }
 
     /// The class's entry in `hello`.
     pub fn announcement(&self) -> Value {
-        let Options { again, raw, identity, access, marketplace, .. } = &self.options;
+        let Options {
+            again,
+            raw,
+            identity,
+            access,
+            marketplace,
+            ..
+        } = &self.options;
         let access = match access {
             Access::Anyone => "anyone",
             Access::Credential => "credential",
             Access::Owner => "owner",
         };
-        let mut entry =
-            json!({ "class": self.name, "again": again, "raw": raw, "identity": identity, "access": access });
+        let mut entry = json!({ "class": self.name, "again": again, "raw": raw, "identity": identity, "access": access });
         if let Some(instance) = marketplace {
             entry["marketplace"] = json!(instance);
             entry["task_slots"] = json!(self.options.task_slots);
@@ -115,7 +133,11 @@ fn kebab_case(name: &str) -> String {
         if letter.is_ascii_uppercase() && !kebab.is_empty() {
             kebab.push('-');
         }
-        kebab.push(if letter == '_' { '-' } else { letter.to_ascii_lowercase() });
+        kebab.push(if letter == '_' {
+            '-'
+        } else {
+            letter.to_ascii_lowercase()
+        });
     }
     kebab.strip_suffix('-').unwrap_or(&kebab).to_owned()
 }
@@ -124,8 +146,23 @@ fn kebab_case(name: &str) -> String {
 mod tests {
     #[test]
     fn classes_are_spelt_as_clients_spell_them() {
-        let spelt =
-            ["ChatAgent", "chat-agent", "LOUD_AGENT", "AIAssistant", "my_agent"].map(super::kebab_case);
-        assert_eq!(spelt, ["chat-agent", "chat-agent", "loud-agent", "a-i-assistant", "my-agent"]);
+        let spelt = [
+            "ChatAgent",
+            "chat-agent",
+            "LOUD_AGENT",
+            "AIAssistant",
+            "my_agent",
+        ]
+        .map(super::kebab_case);
+        assert_eq!(
+            spelt,
+            [
+                "chat-agent",
+                "chat-agent",
+                "loud-agent",
+                "a-i-assistant",
+                "my-agent"
+            ]
+        );
     }
 }

@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::frame::{Json, Listed, Outgoing};
 use super::http::{Headers, find_header, find_query};
-use super::limits::{self, CLOSE_REASON_BYTES_MAX, CONNECTION_STATE_BYTES_MAX, TAG_CHARS_MAX, TAGS_MAX};
+use super::limits::{
+    self, CLOSE_REASON_BYTES_MAX, CONNECTION_STATE_BYTES_MAX, TAG_CHARS_MAX, TAGS_MAX,
+};
 use super::message::Message;
 use super::outlet::{Input, Outlet};
 use crate::error::{Error, Result};
@@ -63,7 +65,11 @@ pub struct Admission {
 
 impl Default for Admission {
     fn default() -> Self {
-        Self { tags: Vec::new(), readonly: false, protocol: true }
+        Self {
+            tags: Vec::new(),
+            readonly: false,
+            protocol: true,
+        }
     }
 }
 
@@ -108,10 +114,33 @@ pub struct Connection(Arc<Inner>);
 
 impl Connection {
     pub(crate) fn new(outlet: Arc<Outlet>, listed: Listed) -> Self {
-        let Listed { c, id, url, tags, state, readonly, protocol, caller } = listed;
-        let status =
-            Mutex::new(Status { admission: Admission { tags, readonly, protocol }, state, open: true });
-        Self(Arc::new(Inner { outlet, number: c, id, url, caller, status }))
+        let Listed {
+            c,
+            id,
+            url,
+            tags,
+            state,
+            readonly,
+            protocol,
+            caller,
+        } = listed;
+        let status = Mutex::new(Status {
+            admission: Admission {
+                tags,
+                readonly,
+                protocol,
+            },
+            state,
+            open: true,
+        });
+        Self(Arc::new(Inner {
+            outlet,
+            number: c,
+            id,
+            url,
+            caller,
+            status,
+        }))
     }
 
     /// Returns the connection id. The client chooses this id, so it may not be unique. Do not use it for
@@ -143,7 +172,14 @@ impl Connection {
     /// client chooses it.
     #[must_use]
     pub fn has_tag(&self, tag: &str) -> bool {
-        self.0.status.lock().admission.tags.iter().skip(1).any(|own| own == tag)
+        self.0
+            .status
+            .lock()
+            .admission
+            .tags
+            .iter()
+            .skip(1)
+            .any(|own| own == tag)
     }
 
     /// Returns whether the connection is still open, as far as this host knows.
@@ -169,14 +205,19 @@ impl Connection {
         let mut status = self.0.status.lock();
         status.admission.readonly = readonly;
         if status.sends_changes() {
-            self.0.outlet.notify(self.frame("connection").with("readonly", readonly));
+            self.0
+                .outlet
+                .notify(self.frame("connection").with("readonly", readonly));
         }
     }
 
     /// Like [`Connection::try_send`], but an error goes to [`Agent::on_error`](crate::Agent::on_error).
     pub fn send(&self, message: impl Into<Message>) {
         if let Err(error) = self.try_send(message) {
-            self.0.outlet.post(Input::Job(Some(self.clone()), Box::pin(async { Err(error) })));
+            self.0.outlet.post(Input::Job(
+                Some(self.clone()),
+                Box::pin(async { Err(error) }),
+            ));
         }
     }
 
@@ -189,16 +230,27 @@ impl Connection {
         if !self.is_open() {
             return Ok(());
         }
-        self.0.outlet.send_message(Outgoing::new("send").with("to", self.0.number), &message.into())
+        self.0.outlet.send_message(
+            Outgoing::new("send").with("to", self.0.number),
+            &message.into(),
+        )
     }
 
     /// Closes the connection. An invalid close code is replaced with 1011, and the reason is truncated to 123
     /// bytes.
     pub fn close(&self, code: u16, reason: &str) {
         if self.mark_closed() {
-            let code = if matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999) { code } else { 1011 };
+            let code = if matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999) {
+                code
+            } else {
+                1011
+            };
             let reason = limits::truncate(reason, CLOSE_REASON_BYTES_MAX);
-            self.0.outlet.notify(self.frame("close").with("code", code).with("reason", reason));
+            self.0.outlet.notify(
+                self.frame("close")
+                    .with("code", code)
+                    .with("reason", reason),
+            );
         }
     }
 
@@ -218,10 +270,16 @@ impl Connection {
     /// Fails if the value is larger than 16 KiB or cannot be serialized, or if the instance has stopped.
     pub fn set_state(&self, state: impl Serialize) -> Result {
         let state = Json::of(&state)?;
-        limits::check("the connection's state", state.text().len(), CONNECTION_STATE_BYTES_MAX)?;
+        limits::check(
+            "the connection's state",
+            state.text().len(),
+            CONNECTION_STATE_BYTES_MAX,
+        )?;
         let mut status = self.0.status.lock();
         if status.sends_changes() {
-            self.0.outlet.send(self.frame("connection").json("state", &state))?;
+            self.0
+                .outlet
+                .send(self.frame("connection").json("state", &state))?;
         }
         status.state = state;
         Ok(())
@@ -234,11 +292,19 @@ impl Connection {
     pub(crate) fn admit(&self, mut admission: Admission) -> Result {
         admission.tags.insert(0, self.0.id.clone());
         admission.readonly |= self.is_readonly();
-        let Admission { tags, readonly, protocol } = &admission;
+        let Admission {
+            tags,
+            readonly,
+            protocol,
+        } = &admission;
         if tags.len() > TAGS_MAX
-            || tags.iter().any(|tag| tag.is_empty() || tag.chars().count() > TAG_CHARS_MAX)
+            || tags
+                .iter()
+                .any(|tag| tag.is_empty() || tag.chars().count() > TAG_CHARS_MAX)
         {
-            return Err(Error::new("a connection can have at most nine tags, each with 1 to 256 characters"));
+            return Err(Error::new(
+                "a connection can have at most nine tags, each with 1 to 256 characters",
+            ));
         }
         let mut status = self.0.status.lock();
         if status.open {

@@ -95,7 +95,10 @@ impl<A: Agent> Context<A> {
     /// Returns the identity of the client that caused this event, if the class requires a credential.
     #[must_use]
     pub fn caller(&self) -> Option<&Caller> {
-        self.cause.caller.as_ref().or_else(|| self.connection()?.caller())
+        self.cause
+            .caller
+            .as_ref()
+            .or_else(|| self.connection()?.caller())
     }
 
     /// The instance that makes this call, as `class/name`.
@@ -150,8 +153,10 @@ impl<A: Agent> Context<A> {
         except: impl IntoIterator<Item = &'a Connection>,
     ) -> Result {
         let except: Vec<u64> = except.into_iter().map(Connection::number).collect();
-        self.outlet()
-            .send_message(Outgoing::new("send").with("to", "*").with("except", except), &message.into())
+        self.outlet().send_message(
+            Outgoing::new("send").with("to", "*").with("except", except),
+            &message.into(),
+        )
     }
 
     /// Waits until Muster has caught up with the data that this host sent. If you keep sending without waiting,
@@ -162,7 +167,12 @@ impl<A: Agent> Context<A> {
 
     /// Returns a handle for an instance of any class in the same account. The instance can run on any host.
     pub fn agent(&self, class: &str, name: &str) -> Remote {
-        Remote::new(Route::Instance(self.outlet().clone()), self.cause.level + 1, class, name)
+        Remote::new(
+            Route::Instance(self.outlet().clone()),
+            self.cause.level + 1,
+            class,
+            name,
+        )
     }
 
     /// Runs background work that continues after this hook returns.
@@ -171,7 +181,8 @@ impl<A: Agent> Context<A> {
     /// passed to `on_error`. The work is lost if the host dies, so use [`Context::queue`] for work that must
     /// survive a crash.
     pub fn spawn(&self, work: impl Future<Output = Result> + Send + 'static) {
-        self.outlet().post(Input::Job(self.cause.connection.clone(), Box::pin(work)));
+        self.outlet()
+            .post(Input::Job(self.cause.connection.clone(), Box::pin(work)));
     }
 
     /// Keeps the instance awake until the guard is dropped.
@@ -213,7 +224,11 @@ impl<A: Agent> Context<A> {
         };
         let shared = Shared {
             agent: Arc::downgrade(agent),
-            state: Mutex::new(Arc::new(super::state::load(&**agent, &outlet, &start.state)?)),
+            state: Mutex::new(Arc::new(super::state::load(
+                &**agent,
+                &outlet,
+                &start.state,
+            )?)),
             writing: ReentrantMutex::new(writing),
             connections: Mutex::default(),
             outlet,
@@ -221,13 +236,19 @@ impl<A: Agent> Context<A> {
             name: take(&mut start.name),
             props: take(&mut start.props),
         };
-        let context = Self { shared: Arc::new(shared), cause: Cause::default() };
+        let context = Self {
+            shared: Arc::new(shared),
+            cause: Cause::default(),
+        };
         context.add_connections(take(&mut start.list));
         Ok(context)
     }
 
     pub(crate) fn caused_by(&self, cause: Cause) -> Self {
-        Self { shared: self.shared.clone(), cause }
+        Self {
+            shared: self.shared.clone(),
+            cause,
+        }
     }
 
     pub(crate) fn outlet(&self) -> &Arc<Outlet> {
@@ -241,7 +262,9 @@ impl<A: Agent> Context<A> {
     pub(crate) fn add_connections(&self, list: Vec<Listed>) {
         let mut connections = self.shared.connections.lock();
         for listed in list {
-            connections.entry(listed.c).or_insert_with(|| Connection::new(self.outlet().clone(), listed));
+            connections
+                .entry(listed.c)
+                .or_insert_with(|| Connection::new(self.outlet().clone(), listed));
         }
     }
 
@@ -252,10 +275,19 @@ impl<A: Agent> Context<A> {
     }
 
     fn connections_where(&self, wanted: impl Fn(&Connection) -> bool) -> Vec<Connection> {
-        self.shared.connections.lock().values().filter(|one| one.is_open() && wanted(one)).cloned().collect()
+        self.shared
+            .connections
+            .lock()
+            .values()
+            .filter(|one| one.is_open() && wanted(one))
+            .cloned()
+            .collect()
     }
 
     fn cancellation(&self) -> &CancellationToken {
-        self.cause.flow.as_ref().map_or(&self.outlet().ended, |flow| &flow.cancelled)
+        self.cause
+            .flow
+            .as_ref()
+            .map_or(&self.outlet().ended, |flow| &flow.cancelled)
     }
 }

@@ -21,7 +21,9 @@ pub async fn start<A: Agent>(agent: &A, context: &Context<A>) {
         Ok(()) => context.outlet().notify(Outgoing::done(0)),
         Err(error) => {
             report(agent, context, &error).await;
-            context.outlet().end(Outgoing::done(0).with("error", FAILED));
+            context
+                .outlet()
+                .end(Outgoing::done(0).with("error", FAILED));
         }
     }
 }
@@ -41,16 +43,35 @@ pub fn connection_of<A: Agent>(context: &Context<A>, frame: &Incoming) -> Option
     }
     if frame.t == "connect" {
         let (id, url, caller) = (frame.id.clone(), frame.url.clone(), frame.caller.clone());
-        context.add_connections(vec![Listed { c, id, url, caller, ..Listed::default() }]);
+        context.add_connections(vec![Listed {
+            c,
+            id,
+            url,
+            caller,
+            ..Listed::default()
+        }]);
     }
     // What a client had sent before the code closed it is not for the code any more.
-    context.shared.connections.lock().get(&c).filter(|connection| connection.is_open()).cloned()
+    context
+        .shared
+        .connections
+        .lock()
+        .get(&c)
+        .filter(|connection| connection.is_open())
+        .cloned()
 }
 
-pub async fn handle<A: Agent>(agent: &A, context: &Context<A>, event: u64, mut frame: Box<Incoming>) {
+pub async fn handle<A: Agent>(
+    agent: &A,
+    context: &Context<A>,
+    event: u64,
+    mut frame: Box<Incoming>,
+) {
     let outlet = context.outlet();
     let done = contain(run_hook(agent, context, event, &mut frame)).await;
-    let Err(error) = done.and_then(|done| outlet.send_control(done)) else { return };
+    let Err(error) = done.and_then(|done| outlet.send_control(done)) else {
+        return;
+    };
     let (told, is_reported) = match frame.t.as_str() {
         "call" | "task" => (error.public_text(), false),
         "write" if context.connection().is_some_and(Connection::is_readonly) => (READONLY, false),
@@ -79,45 +100,83 @@ async fn run_hook<A: Agent>(
     match (frame.t.as_str(), context.connection(), &context.cause.flow) {
         ("connect" | "message" | "closed", None, _) => {}
         // Without its connection a client's call would pass for that of another agent.
-        ("call" | "write", None, _) if frame.c.is_some() => return Err(Error::new("Connection is closed")),
+        ("call" | "write", None, _) if frame.c.is_some() => {
+            return Err(Error::new("Connection is closed"));
+        }
         ("connect", Some(connection), _) => {
-            let upgrade = Upgrade { url: take(&mut frame.url), headers: take(&mut frame.headers) };
+            let upgrade = Upgrade {
+                url: take(&mut frame.url),
+                headers: take(&mut frame.headers),
+            };
             connection.admit(agent.admit(context, &upgrade).await?)?;
             if connection.is_open() {
                 agent.on_connect(context, connection, &upgrade).await?;
             }
         }
         ("message", Some(connection), _) => {
-            agent.on_message(context, connection, frame.take_message()?).await?
+            agent
+                .on_message(context, connection, frame.take_message()?)
+                .await?
         }
         ("write", Some(connection), _) => context.accept_write(connection, &frame.value)?,
         ("closed", Some(connection), _) => {
             if let Some(error) = &frame.error {
                 report(agent, context, &Error::new(error)).await;
             }
-            let closed = Closed { code: frame.code, reason: take(&mut frame.reason), clean: frame.clean };
+            let closed = Closed {
+                code: frame.code,
+                reason: take(&mut frame.reason),
+                clean: frame.clean,
+            };
             agent.on_close(context, connection, &closed).await;
         }
         ("call", _, Some(flow)) => {
             let value = agent
-                .call(context, &frame.method, Args(take(&mut frame.args)), &Stream(flow.clone()))
+                .call(
+                    context,
+                    &frame.method,
+                    Args(take(&mut frame.args)),
+                    &Stream(flow.clone()),
+                )
                 .await?;
             return Ok(done.maybe("value", unless_null(value)));
         }
         ("request", _, Some(flow)) => {
-            let (method, url, headers) =
-                (take(&mut frame.method), take(&mut frame.url), take(&mut frame.headers));
-            let request = Request { method, url, headers, body: frame.take_body()? };
+            let (method, url, headers) = (
+                take(&mut frame.method),
+                take(&mut frame.url),
+                take(&mut frame.headers),
+            );
+            let request = Request {
+                method,
+                url,
+                headers,
+                body: frame.take_body()?,
+            };
             return agent.on_request(context, &request).await?.send(flow).await;
         }
         ("task", _, Some(flow)) => {
-            let output = agent.on_task(context, &frame.task.read()?, &TaskStream::new(flow.clone())).await?;
+            let output = agent
+                .on_task(context, &frame.task.read()?, &TaskStream::new(flow.clone()))
+                .await?;
             return Ok(done.maybe("value", unless_null(output)));
         }
         ("timer", ..) => {
-            agent.on_timer(context, &Timer { attempt: frame.attempt, ..frame.entry.read()? }).await?
+            agent
+                .on_timer(
+                    context,
+                    &Timer {
+                        attempt: frame.attempt,
+                        ..frame.entry.read()?
+                    },
+                )
+                .await?
         }
-        ("notice", ..) => agent.on_notice(context, &frame.event, frame.payload.read()?).await?,
+        ("notice", ..) => {
+            agent
+                .on_notice(context, &frame.event, frame.payload.read()?)
+                .await?
+        }
         _ => {
             return Ok(done.with(
                 "error",
@@ -134,6 +193,8 @@ async fn report<A: Agent>(agent: &A, context: &Context<A>, error: &Error) {
         Ok(())
     });
     if let Err(panic) = reported.await {
-        context.log(format_args!("{error}. While handling that error, the `on_error` method {panic}"));
+        context.log(format_args!(
+            "{error}. While handling that error, the `on_error` method {panic}"
+        ));
     }
 }

@@ -121,7 +121,11 @@ impl Incoming {
         }
         serde_json::from_slice(text).or_else(|_| {
             let Address { i, n } = serde_json::from_slice(text)?;
-            Ok(Box::new(Self { i, n, ..Self::default() }))
+            Ok(Box::new(Self {
+                i,
+                n,
+                ..Self::default()
+            }))
         })
     }
 
@@ -149,7 +153,10 @@ pub struct Outgoing {
 
 impl Outgoing {
     pub fn new(kind: &'static str) -> Self {
-        let mut frame = Self { text: Vec::with_capacity(96), error: None };
+        let mut frame = Self {
+            text: Vec::with_capacity(96),
+            error: None,
+        };
         frame.append(["{\"t\":\"", kind, "\""]);
         frame
     }
@@ -208,8 +215,18 @@ mod tests {
 
     #[test]
     fn null_is_a_state() {
-        assert!(Incoming::read(br#"{"t":"start","state":null}"#).unwrap().state.is_present());
-        assert!(!Incoming::read(br#"{"t":"start"}"#).unwrap().state.is_present());
+        assert!(
+            Incoming::read(br#"{"t":"start","state":null}"#)
+                .unwrap()
+                .state
+                .is_present()
+        );
+        assert!(
+            !Incoming::read(br#"{"t":"start"}"#)
+                .unwrap()
+                .state
+                .is_present()
+        );
     }
 
     #[test]

@@ -72,7 +72,13 @@ impl Host {
     }
 
     fn of(http: HttpClient) -> Self {
-        Self { http, classes: Vec::new(), slots: SLOTS_MAX, log: None, agents: Agents::new() }
+        Self {
+            http,
+            classes: Vec::new(),
+            slots: SLOTS_MAX,
+            log: None,
+            agents: Agents::new(),
+        }
     }
 
     /// Creates a host from `MUSTER_KEY` and `MUSTER_URL`. The default URL is `http://127.0.0.1:4000`.
@@ -80,16 +86,28 @@ impl Host {
     /// # Errors
     ///
     /// Fails if the key is not set, and for the same reasons as [`Host::new`].
-    #[allow(clippy::disallowed_methods, reason = "a host has no other configuration")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "a host has no other configuration"
+    )]
     pub fn from_env() -> Result<Self> {
-        let key =
-            std::env::var("MUSTER_KEY").map_err(|_| Error::new("set MUSTER_KEY to the key of an agent"))?;
-        Self::new(std::env::var("MUSTER_URL").as_deref().unwrap_or("http://127.0.0.1:4000"), &key)
+        let key = std::env::var("MUSTER_KEY")
+            .map_err(|_| Error::new("set MUSTER_KEY to the key of an agent"))?;
+        Self::new(
+            std::env::var("MUSTER_URL")
+                .as_deref()
+                .unwrap_or("http://127.0.0.1:4000"),
+            &key,
+        )
     }
 
     /// Registers a class. For example, `ChatAgent` is served at `/agents/chat-agent/{name}`. Each time an instance
     /// wakes, `make` is called with the instance name.
-    pub fn class<A: Agent>(self, name: &str, make: impl Fn(&str) -> A + Send + Sync + 'static) -> Self {
+    pub fn class<A: Agent>(
+        self,
+        name: &str,
+        make: impl Fn(&str) -> A + Send + Sync + 'static,
+    ) -> Self {
         self.class_with(name, Options::default(), make)
     }
 
@@ -131,7 +149,8 @@ impl Host {
     ///
     /// Fails if Muster rejects the key or a class, or if a second signal interrupts the shutdown.
     pub async fn run(mut self) -> Result {
-        self.log.get_or_insert_with(|| Arc::new(|line| drop(writeln!(std::io::stderr(), "{line}"))));
+        self.log
+            .get_or_insert_with(|| Arc::new(|line| drop(writeln!(std::io::stderr(), "{line}"))));
         let mut signals = Signals::listen()?;
         let (mut running, _) = self.spawn()?;
         tokio::select! {
@@ -162,18 +181,42 @@ impl Host {
     }
 
     fn spawn(self) -> Result<(Running, watch::Receiver<bool>)> {
-        let Self { http, classes, slots, log, agents } = self;
+        let Self {
+            http,
+            classes,
+            slots,
+            log,
+            agents,
+        } = self;
         let mut names = HashSet::new();
         if let Some(twice) = classes.iter().find(|class| !names.insert(&class.name)) {
-            return Err(Error::new(format_args!("two classes are named {}: rename one of them", twice.name)));
+            return Err(Error::new(format_args!(
+                "two classes are named {}: rename one of them",
+                twice.name
+            )));
         }
         let log = log.unwrap_or_else(|| Arc::new(|_| ()));
         let (ready, is_ready) = watch::channel(false);
         let drain = CancellationToken::new();
-        let runner =
-            Runner { http, classes, slots, log, agents: agents.clone(), drain: drain.clone(), ready };
+        let runner = Runner {
+            http,
+            classes,
+            slots,
+            log,
+            agents: agents.clone(),
+            drain: drain.clone(),
+            ready,
+        };
         let task = AbortOnDropHandle::new(tokio::spawn(runner.run()));
-        Ok((Running { task, outcome: None, agents, drain }, is_ready))
+        Ok((
+            Running {
+                task,
+                outcome: None,
+                agents,
+                drain,
+            },
+            is_ready,
+        ))
     }
 }
 
@@ -202,7 +245,9 @@ impl Running {
         if let Some(outcome) = &self.outcome {
             return outcome.clone();
         }
-        let outcome = (&mut self.task).await.unwrap_or_else(|error| Err(error.into()));
+        let outcome = (&mut self.task)
+            .await
+            .unwrap_or_else(|error| Err(error.into()));
         self.outcome.insert(outcome).clone()
     }
 

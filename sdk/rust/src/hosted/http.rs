@@ -16,15 +16,26 @@ use crate::error::{Error, Result};
 pub type Headers = Vec<(String, String)>;
 
 pub fn find_header<'a>(headers: &'a Headers, name: &str) -> Option<&'a str> {
-    headers.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
+    headers
+        .iter()
+        .find(|(key, _)| key.eq_ignore_ascii_case(name))
+        .map(|(_, value)| value.as_str())
 }
 
 pub fn find_query(url: &str, name: &str) -> Option<String> {
     let decode = |text: &str| {
-        percent_encoding::percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned()
+        percent_encoding::percent_decode_str(&text.replace('+', " "))
+            .decode_utf8_lossy()
+            .into_owned()
     };
-    let mut pairs = url.split_once('?')?.1.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    pairs.find(|(key, _)| decode(key) == name).map(|(_, value)| decode(value))
+    let mut pairs = url
+        .split_once('?')?
+        .1
+        .split('&')
+        .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs
+        .find(|(key, _)| decode(key) == name)
+        .map(|(_, value)| decode(value))
 }
 
 /// A request to an instance.
@@ -44,7 +55,12 @@ impl Request {
     /// Creates a request without headers, which you can pass to [`Remote::fetch`](crate::Remote::fetch).
     #[must_use]
     pub fn new(method: &str, url: &str, body: impl Into<Bytes>) -> Self {
-        Self { method: method.to_owned(), url: url.to_owned(), headers: Headers::new(), body: body.into() }
+        Self {
+            method: method.to_owned(),
+            url: url.to_owned(),
+            headers: Headers::new(),
+            body: body.into(),
+        }
     }
 
     /// Returns the first header with this name. The name is case-insensitive.
@@ -57,7 +73,9 @@ impl Request {
     #[must_use]
     pub fn path(&self) -> &str {
         let url = self.url.split(['?', '#']).next().unwrap_or_default();
-        url.split_once("://").map_or(url, |(_, rest)| rest.find('/').map_or("/", |at| &rest[at..]))
+        url.split_once("://").map_or(url, |(_, rest)| {
+            rest.find('/').map_or("/", |at| &rest[at..])
+        })
     }
 
     /// Returns the decoded value of the first query parameter with this name.
@@ -72,7 +90,10 @@ impl Request {
     ///
     /// Fails if the body does not match the requested type.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
-        Ok(serde_json::from_str(&charset::decode(&self.body, self.header("content-type")))?)
+        Ok(serde_json::from_str(&charset::decode(
+            &self.body,
+            self.header("content-type"),
+        ))?)
     }
 }
 
@@ -94,7 +115,11 @@ pub struct Response {
 impl Response {
     /// Creates a response without headers. The body can have any size.
     pub fn new(status: u16, body: impl Into<Bytes>) -> Self {
-        Self { status, headers: Headers::new(), body: Body::Whole(body.into()) }
+        Self {
+            status,
+            headers: Headers::new(),
+            body: Body::Whole(body.into()),
+        }
     }
 
     /// Creates a plain text response.
@@ -108,7 +133,8 @@ impl Response {
     ///
     /// Fails if the value cannot be serialized.
     pub fn json(status: u16, value: impl Serialize) -> Result<Self> {
-        Ok(Self::new(status, serde_json::to_vec(&value)?).with_header("content-type", "application/json"))
+        Ok(Self::new(status, serde_json::to_vec(&value)?)
+            .with_header("content-type", "application/json"))
     }
 
     /// Creates a response with a streamed body.
@@ -158,7 +184,11 @@ impl Response {
 
     /// Sends all but the `done`, which it gives.
     pub(crate) async fn send(self, flow: &Flow) -> Result<Outgoing> {
-        let Self { status, headers, body } = self;
+        let Self {
+            status,
+            headers,
+            body,
+        } = self;
         if !(200..600).contains(&status) {
             return Err(Error::new(format_args!(
                 "a response cannot have the status {status}: use a status from 200 to 599"
@@ -171,12 +201,17 @@ impl Response {
         let with_head = |frame: Outgoing| frame.with("status", status).with("headers", &headers);
         let done = Outgoing::done(flow.event);
         let parts = match body {
-            Body::Whole(body) if body.len() <= PART_BYTES => return Ok(with_head(done).bytes(&body)),
+            Body::Whole(body) if body.len() <= PART_BYTES => {
+                return Ok(with_head(done).bytes(&body));
+            }
             Body::Whole(body) => stream::iter([Ok(body)]).boxed(),
             Body::Streamed(parts) => parts,
         };
         flow.send(with_head(Outgoing::part(flow.event)))?;
-        flow.cancelled.run_until_cancelled(send_parts(parts, flow)).await.transpose()?;
+        flow.cancelled
+            .run_until_cancelled(send_parts(parts, flow))
+            .await
+            .transpose()?;
         Ok(done)
     }
 }
@@ -199,12 +234,19 @@ mod tests {
 
     #[test]
     fn a_url_has_a_path_and_a_query() {
-        let request = Request::new("GET", "https://muster.test/a/b?flag&q=x+%C3%BC%2B&to=http://c/d", "");
+        let request = Request::new(
+            "GET",
+            "https://muster.test/a/b?flag&q=x+%C3%BC%2B&to=http://c/d",
+            "",
+        );
         assert_eq!(request.path(), "/a/b");
         assert_eq!(
             ["flag", "q", "x"].map(|name| request.query(name)),
             [Some(String::new()), Some("x ü+".into()), None]
         );
-        assert_eq!(Request::new("GET", "https://muster.test?a=/b", "").path(), "/");
+        assert_eq!(
+            Request::new("GET", "https://muster.test?a=/b", "").path(),
+            "/"
+        );
     }
 }

@@ -26,7 +26,9 @@ pub async fn run<A: Agent>(
     mut inbox: Inbox,
 ) {
     while start.list.len() < start.connections || start.put.len() < start.pages {
-        let Some(Input::Frame(mut frame)) = inbox.recv().await else { return };
+        let Some(Input::Frame(mut frame)) = inbox.recv().await else {
+            return;
+        };
         match frame.t.as_str() {
             "connections" => start.list.append(&mut frame.list),
             "pages" => start.put.append(&mut frame.put),
@@ -37,7 +39,12 @@ pub async fn run<A: Agent>(
     let made = contain(async {
         let agent = Arc::new(make(&start.name));
         let context = Context::new(&agent, outlet.clone(), &mut start)?;
-        Ok(Instance { agent, context, handlers: FuturesUnordered::new(), flows: HashMap::new() })
+        Ok(Instance {
+            agent,
+            context,
+            handlers: FuturesUnordered::new(),
+            flows: HashMap::new(),
+        })
     });
     match made.await {
         Ok(instance) => {
@@ -45,7 +52,10 @@ pub async fn run<A: Agent>(
             instance.run(inbox, sleep_after).await;
         }
         Err(error) => {
-            (outlet.log)(&format!("{}/{} cannot start: {error}", start.class, start.name));
+            (outlet.log)(&format!(
+                "{}/{} cannot start: {error}",
+                start.class, start.name
+            ));
             outlet.end(Outgoing::done(0).with("error", FAILED));
         }
     }
@@ -66,11 +76,17 @@ impl<A: Agent> Instance<A> {
     async fn run(mut self, mut inbox: Inbox, sleep_after: Duration) {
         let outlet = self.context.outlet().clone();
         let (agent, context) = (self.agent.clone(), self.context.clone());
-        self.begin(None, async move { event::start(&*agent, &context).await }.boxed()).await;
+        self.begin(
+            None,
+            async move { event::start(&*agent, &context).await }.boxed(),
+        )
+        .await;
         // Fires when the instance may be idle enough to sleep, or, while it stops, when its handlers' time is up.
         let mut alarm = pin!(sleep(sleep_after));
         let mut stopping = false;
-        while !(outlet.ended.is_cancelled() || stopping && self.handlers.is_empty() && inbox.is_empty()) {
+        while !(outlet.ended.is_cancelled()
+            || stopping && self.handlers.is_empty() && inbox.is_empty())
+        {
             tokio::select! {
                 Some(input) = inbox.recv() => match input {
                     Input::Frame(frame) if frame.t == "stop" => {

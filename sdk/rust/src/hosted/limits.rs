@@ -35,14 +35,20 @@ impl Sizes {
         Self {
             frame_bytes_max: welcome.frame_bytes_max.unwrap_or(usual.frame_bytes_max),
             message_bytes_max: welcome.message_bytes_max.unwrap_or(usual.message_bytes_max),
-            database_bytes_max: welcome.database_bytes_max.unwrap_or(usual.database_bytes_max),
+            database_bytes_max: welcome
+                .database_bytes_max
+                .unwrap_or(usual.database_bytes_max),
         }
     }
 }
 
 impl Default for Sizes {
     fn default() -> Self {
-        Self { frame_bytes_max: 4 * MIB, message_bytes_max: MIB, database_bytes_max: 10 * MIB }
+        Self {
+            frame_bytes_max: 4 * MIB,
+            message_bytes_max: MIB,
+            database_bytes_max: 10 * MIB,
+        }
     }
 }
 
@@ -57,5 +63,9 @@ pub fn cut_middle(text: &str, bytes: usize) -> String {
         return text.to_owned();
     }
     let half = (bytes - GAP.len()) / 2;
-    format!("{}{GAP}{}", truncate(text, half), &text[text.ceil_char_boundary(text.len() - half)..])
+    format!(
+        "{}{GAP}{}",
+        truncate(text, half),
+        &text[text.ceil_char_boundary(text.len() - half)..]
+    )
 }

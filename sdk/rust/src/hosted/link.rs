@@ -80,7 +80,8 @@ impl Link {
         tokio::task::coop::consume_budget().await;
         loop {
             let room = self.room.notified();
-            if self.queue.lock().bytes < WINDOW_BYTES || self.ended.run_until_cancelled(room).await.is_none()
+            if self.queue.lock().bytes < WINDOW_BYTES
+                || self.ended.run_until_cancelled(room).await.is_none()
             {
                 return;
             }
@@ -128,7 +129,9 @@ impl Link {
     /// Forgets the frames that Muster has.
     pub fn acknowledge(&self, got: u64) -> Result {
         let mut queue = self.queue.lock();
-        let count = got.checked_sub(queue.acknowledged).and_then(|count| usize::try_from(count).ok());
+        let count = got
+            .checked_sub(queue.acknowledged)
+            .and_then(|count| usize::try_from(count).ok());
         let count = count.filter(|count| *count <= queue.written);
         let count = count.ok_or_else(|| {
             Error::new(
@@ -159,7 +162,11 @@ impl Link {
     }
 
     /// Numbers a question, gives it to `send`, and waits for the answer.
-    pub async fn ask(&self, question: Outgoing, send: impl FnOnce(Outgoing) -> Result) -> Result<Json> {
+    pub async fn ask(
+        &self,
+        question: Outgoing,
+        send: impl FnOnce(Outgoing) -> Result,
+    ) -> Result<Json> {
         /// Forgets the question also when its future is dropped.
         struct Pending<'a>(&'a Link, u64);
         impl Drop for Pending<'_> {
@@ -173,7 +180,11 @@ impl Link {
         self.questions.lock().insert(number, sender);
         let _pending = Pending(self, number);
         send(question.with("q", number))?;
-        self.ended.run_until_cancelled(answer).await.and_then(Result::ok).ok_or_else(lost)?
+        self.ended
+            .run_until_cancelled(answer)
+            .await
+            .and_then(Result::ok)
+            .ok_or_else(lost)?
     }
 
     pub fn answer(&self, number: u64, answer: Result<Json>) {

@@ -45,12 +45,30 @@ pub struct Outlet {
 
 impl Outlet {
     pub fn new(link: Arc<Link>, number: u64, log: Log) -> (Arc<Self>, Inbox) {
-        #[allow(clippy::disallowed_methods, reason = "Muster bounds an instance's unfinished events")]
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "Muster bounds an instance's unfinished events"
+        )]
         let (inbox, receiver) = mpsc::unbounded_channel();
         let ended = link.ended.child_token();
         let stopping = ended.child_token();
-        let activity = Mutex::new(Activity { last: Instant::now(), keep_alives: 0, held: None });
-        (Arc::new(Self { link, log, ended, stopping, number, inbox, activity }), receiver)
+        let activity = Mutex::new(Activity {
+            last: Instant::now(),
+            keep_alives: 0,
+            held: None,
+        });
+        (
+            Arc::new(Self {
+                link,
+                log,
+                ended,
+                stopping,
+                number,
+                inbox,
+                activity,
+            }),
+            receiver,
+        )
     }
 
     pub fn post(&self, input: Input) {
@@ -86,7 +104,11 @@ impl Outlet {
     }
 
     pub fn send_message(&self, frame: Outgoing, message: &Message) -> Result {
-        limits::check("the message", message.as_bytes().len(), self.link.sizes().message_bytes_max)?;
+        limits::check(
+            "the message",
+            message.as_bytes().len(),
+            self.link.sizes().message_bytes_max,
+        )?;
         self.send(match message {
             Message::Text(text) => frame.with("text", text),
             Message::Binary(data) => frame.bytes(data),
@@ -94,13 +116,18 @@ impl Outlet {
     }
 
     pub fn fail(&self, event: u64, error: &str) {
-        self.notify(Outgoing::done(event).with("error", limits::cut_middle(error, ERROR_BYTES_MAX)));
+        self.notify(
+            Outgoing::done(event).with("error", limits::cut_middle(error, ERROR_BYTES_MAX)),
+        );
     }
 
     pub async fn ask(self: &Arc<Self>, question: Outgoing) -> Result<Json> {
         let _awake = KeepAlive::new(self.clone());
         let answer = self.link.ask(question, |frame| self.send_control(frame));
-        self.ended.run_until_cancelled(answer).await.ok_or_else(stopped)?
+        self.ended
+            .run_until_cancelled(answer)
+            .await
+            .ok_or_else(stopped)?
     }
 
     /// Sends the last frame of this start.
@@ -113,7 +140,11 @@ impl Outlet {
     }
 
     pub fn check_running(&self) -> Result {
-        if self.ended.is_cancelled() { Err(stopped()) } else { Ok(()) }
+        if self.ended.is_cancelled() {
+            Err(stopped())
+        } else {
+            Ok(())
+        }
     }
 
     /// Since when nothing was sent and nothing kept the instance alive.

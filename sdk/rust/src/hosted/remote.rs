@@ -57,7 +57,13 @@ pub struct Remote {
 
 impl Remote {
     pub(crate) fn new(route: Route, level: u32, class: &str, name: &str) -> Self {
-        Self { route, level, class: class.to_owned(), name: name.to_owned(), props: Ok(Json::default()) }
+        Self {
+            route,
+            level,
+            class: class.to_owned(),
+            name: name.to_owned(),
+            props: Ok(Json::default()),
+        }
     }
 
     /// Sets the value that [`Context::props`](crate::Context::props) returns if this handle wakes the instance.
@@ -87,7 +93,11 @@ impl Remote {
         let question = match args.text() {
             "null" => question.with("args", [(); 0]),
             list if list.starts_with('[') => question.json("args", &args),
-            _ => return Err(Error::new("the arguments must be a tuple or a list, such as `(1,)`")),
+            _ => {
+                return Err(Error::new(
+                    "the arguments must be a tuple or a list, such as `(1,)`",
+                ));
+            }
         };
         self.ask(question).await?.read()
     }
@@ -99,9 +109,16 @@ impl Remote {
     /// Fails if the request is too large or the response is larger than 2 MiB. Also fails for the same reasons as
     /// [`Remote::wake`].
     pub async fn fetch(&self, request: &Request) -> Result<Response> {
-        let Request { method, url, headers, body } = request;
-        let question =
-            Outgoing::ask("request").with("method", method).with("url", url).with("headers", headers);
+        let Request {
+            method,
+            url,
+            headers,
+            body,
+        } = request;
+        let question = Outgoing::ask("request")
+            .with("method", method)
+            .with("url", url)
+            .with("headers", headers);
         let mut answer: Incoming = self.ask(question.bytes(body)).await?.read()?;
         let mut response = Response::new(answer.status, answer.take_body()?);
         response.headers = answer.headers;
@@ -119,7 +136,10 @@ impl Remote {
             Route::Instance(outlet) => outlet.ask(question).await,
             Route::Host(agents) => {
                 let link = agents.link();
-                link.ask(question, |frame| link.encode(frame).map(|frame| link.push([frame]))).await
+                link.ask(question, |frame| {
+                    link.encode(frame).map(|frame| link.push([frame]))
+                })
+                .await
             }
         }
     }

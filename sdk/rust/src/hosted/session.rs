@@ -84,17 +84,24 @@ impl Runner {
                     )
                 }
                 Err(Ended::Lost(error) | Ended::Cut(error)) => error,
-                Err(Ended::Closed(code, reason)) => {
-                    Error::new(format_args!("the WebSocket was closed with {code} {reason}"))
-                }
+                Err(Ended::Closed(code, reason)) => Error::new(format_args!(
+                    "the WebSocket was closed with {code} {reason}"
+                )),
             };
             // An outage is one line, not one for each attempt.
             if last_error.as_ref() != Some(&error) {
-                (self.log)(&format!("no connection to Muster at {}: {error}", self.http.authority()));
+                (self.log)(&format!(
+                    "no connection to Muster at {}: {error}",
+                    self.http.authority()
+                ));
             }
             last_error = Some(error);
             if opened.is_none() {
-                pause = if began.elapsed() > PAUSE_MAX { PAUSE_MIN } else { PAUSE_MAX.min(pause * 2) };
+                pause = if began.elapsed() > PAUSE_MAX {
+                    PAUSE_MIN
+                } else {
+                    PAUSE_MAX.min(pause * 2)
+                };
                 self.drain.run_until_cancelled(sleep(jitter(pause))).await;
             }
         }
@@ -102,12 +109,25 @@ impl Runner {
 
     /// If Muster answers an attempt to resume with a new session, this gives that session's socket.
     async fn session(&self, socket: Socket) -> Result<Socket, Ended> {
-        let names: Vec<&str> = self.classes.iter().map(|class| class.name.as_str()).collect();
-        let names = if names.is_empty() { "no classes".to_owned() } else { names.join(", ") };
+        let names: Vec<&str> = self
+            .classes
+            .iter()
+            .map(|class| class.name.as_str())
+            .collect();
+        let names = if names.is_empty() {
+            "no classes".to_owned()
+        } else {
+            names.join(", ")
+        };
         (self.log)(&format!("hosting {names} at {}", self.http.authority()));
         self.ready.send_replace(true);
         let id = socket.welcome.session.clone();
-        let session = Session { runner: self, id, link: self.agents.link(), instances: Arc::default() };
+        let session = Session {
+            runner: self,
+            id,
+            link: self.agents.link(),
+            instances: Arc::default(),
+        };
         let drain = async {
             self.drain.cancelled().await;
             session.link.push([r#"{"t":"drain"}"#.into()]);
@@ -119,10 +139,20 @@ impl Runner {
         }
     }
 
-    async fn connect(&self, resume: Option<&Session<'_>>, deadline: Instant) -> Result<Socket, Ended> {
+    async fn connect(
+        &self,
+        resume: Option<&Session<'_>>,
+        deadline: Instant,
+    ) -> Result<Socket, Ended> {
         let hello = Outgoing::new("hello")
             .with("library", concat!("rust/", env!("CARGO_PKG_VERSION")))
-            .with("classes", self.classes.iter().map(Class::announcement).collect::<Vec<_>>())
+            .with(
+                "classes",
+                self.classes
+                    .iter()
+                    .map(Class::announcement)
+                    .collect::<Vec<_>>(),
+            )
             .with("slots", self.slots)
             .maybe("resume", resume.map(|session| &session.id))
             .maybe("got", resume.map(|session| session.link.got()))
@@ -138,7 +168,11 @@ impl Runner {
                     Received::Text(text) => {
                         let welcome = Incoming::read(&text)?;
                         if welcome.t == "welcome" {
-                            return Ok(Socket { reader, writer, welcome });
+                            return Ok(Socket {
+                                reader,
+                                writer,
+                                welcome,
+                            });
                         }
                     }
                 }
@@ -147,7 +181,9 @@ impl Runner {
         match timeout_at(deadline, Box::pin(greet)).await {
             Ok(Err(Ended::Closed(code @ (1002 | 4403), reason))) => Err(refused(code, &reason)),
             Ok(other) => other,
-            Err(_) => Err(Ended::Lost(Error::new("the server did not respond in time"))),
+            Err(_) => Err(Ended::Lost(Error::new(
+                "the server did not respond in time",
+            ))),
         }
     }
 }
@@ -159,7 +195,9 @@ impl Drop for Runner {
 }
 
 fn refused(code: u16, reason: &str) -> Ended {
-    Ended::Refused(Error::new(format_args!("Muster rejected this host ({code}): {reason}")))
+    Ended::Refused(Error::new(format_args!(
+        "Muster rejected this host ({code}): {reason}"
+    )))
 }
 
 /// Half of the pause to all of it, so that the hosts of a restarted node do not come back at once.
@@ -177,7 +215,9 @@ struct Session<'a> {
 impl Session<'_> {
     async fn run(&self, mut socket: Socket) -> Result<Socket, Ended> {
         loop {
-            self.link.rewind(socket.welcome.got, Sizes::of(&socket.welcome)).map_err(Ended::Lost)?;
+            self.link
+                .rewind(socket.welcome.got, Sizes::of(&socket.welcome))
+                .map_err(Ended::Lost)?;
             let (pings, pongs) = mpsc::channel(4);
             let Err(ended) = tokio::select! {
                 ended = self.read(socket.reader, pings) => ended,
@@ -227,13 +267,21 @@ impl Session<'_> {
         }
     }
 
-    async fn read(&self, mut reader: Reader, pings: mpsc::Sender<Vec<u8>>) -> Result<Infallible, Ended> {
+    async fn read(
+        &self,
+        mut reader: Reader,
+        pings: mpsc::Sender<Vec<u8>>,
+    ) -> Result<Infallible, Ended> {
         loop {
             let since = Instant::now();
             // A process that was frozen finds frames waiting, of instances that run elsewhere by now.
-            let received =
-                timeout(SILENCE_MAX, reader.next()).await.ok().filter(|_| since.elapsed() < SILENCE_MAX);
-            match received.ok_or_else(|| Ended::Lost(Error::new("the server stopped responding")))?? {
+            let received = timeout(SILENCE_MAX, reader.next())
+                .await
+                .ok()
+                .filter(|_| since.elapsed() < SILENCE_MAX);
+            match received
+                .ok_or_else(|| Ended::Lost(Error::new("the server stopped responding")))??
+            {
                 Received::Ping(payload) => drop(pings.try_send(payload)),
                 Received::Text(text) => self.dispatch(&text).map_err(Ended::Lost)?,
             }
@@ -268,7 +316,12 @@ impl Session<'_> {
 
     fn start(&self, number: u64, frame: Box<Incoming>) {
         let (outlet, inbox) = Outlet::new(self.link.clone(), number, self.runner.log.clone());
-        let Some(class) = self.runner.classes.iter().find(|class| class.name == frame.class) else {
+        let Some(class) = self
+            .runner
+            .classes
+            .iter()
+            .find(|class| class.name == frame.class)
+        else {
             return outlet.fail(0, "the requested class is not registered on this host");
         };
         let instances = self.instances.clone();

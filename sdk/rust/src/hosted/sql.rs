@@ -39,8 +39,10 @@ impl<A: Agent> Context<A> {
     /// also fail.
     pub fn sql<T>(&self, work: impl FnOnce(&Connection) -> Result<T>) -> Result<T> {
         let writing = self.shared.writing.lock();
-        let mut database =
-            writing.database.try_borrow_mut().map_err(|_| Error::new("calls to sql() cannot be nested"))?;
+        let mut database = writing
+            .database
+            .try_borrow_mut()
+            .map_err(|_| Error::new("calls to sql() cannot be nested"))?;
         database.transact(self.outlet(), work)
     }
 }
@@ -58,10 +60,15 @@ impl Database {
         for (number, page) in pages {
             BASE64.decode_vec(page, &mut image)?;
             if image.len() != (number + 1) * PAGE_BYTES {
-                return Err(Error::new(format_args!("the stored database is damaged at page {number}")));
+                return Err(Error::new(format_args!(
+                    "the stored database is damaged at page {number}"
+                )));
             }
         }
-        Ok(Self { image, connection: None })
+        Ok(Self {
+            image,
+            connection: None,
+        })
     }
 
     fn open(&self, bytes_max: usize) -> Result<Connection> {
@@ -81,10 +88,16 @@ impl Database {
         Ok(connection)
     }
 
-    fn transact<T>(&mut self, outlet: &Outlet, work: impl FnOnce(&Connection) -> Result<T>) -> Result<T> {
+    fn transact<T>(
+        &mut self,
+        outlet: &Outlet,
+        work: impl FnOnce(&Connection) -> Result<T>,
+    ) -> Result<T> {
         outlet.link.check_room()?;
-        let mut connection =
-            self.connection.take().map_or_else(|| self.open(outlet.link.sizes().database_bytes_max), Ok)?;
+        let mut connection = self
+            .connection
+            .take()
+            .map_or_else(|| self.open(outlet.link.sizes().database_bytes_max), Ok)?;
         outlet.hold();
         let mut only_read = false;
         let outcome = catch_unwind(AssertUnwindSafe(|| {
@@ -97,7 +110,11 @@ impl Database {
             Ok(given)
         }));
         // Also after a failure: the closure may have committed by itself.
-        let pages = if only_read { Ok(Vec::new()) } else { self.changed_pages(&mut connection, outlet) };
+        let pages = if only_read {
+            Ok(Vec::new())
+        } else {
+            self.changed_pages(&mut connection, outlet)
+        };
         // A change that cannot be sent is undone by opening the image again.
         self.connection = pages.is_ok().then_some(connection);
         let released = outlet.release(pages.clone().unwrap_or_default());
@@ -107,7 +124,11 @@ impl Database {
     }
 
     /// Brings the image up to date, and gives the frames that do the same for Muster.
-    fn changed_pages(&mut self, connection: &mut Connection, outlet: &Outlet) -> Result<Vec<Bytes>> {
+    fn changed_pages(
+        &mut self,
+        connection: &mut Connection,
+        outlet: &Outlet,
+    ) -> Result<Vec<Bytes>> {
         if !connection.is_autocommit() {
             return Err(Error::new(
                 "the SQLite transaction of this sql() call could not be committed or rolled back, so \
@@ -115,19 +136,32 @@ impl Database {
             ));
         }
         let file = connection.serialize(MAIN_DB)?;
-        limits::check("the database", file.len(), outlet.link.sizes().database_bytes_max)?;
+        limits::check(
+            "the database",
+            file.len(),
+            outlet.link.sizes().database_bytes_max,
+        )?;
         if file.len() % PAGE_BYTES != 0 {
-            return Err(Error::new("the page size cannot be changed in an agent's SQLite database"));
+            return Err(Error::new(
+                "the page size cannot be changed in an agent's SQLite database",
+            ));
         }
         let mut before = self.image.chunks(PAGE_BYTES);
-        let changed: Vec<_> =
-            file.chunks(PAGE_BYTES).enumerate().filter(|(_, page)| before.next() != Some(page)).collect();
+        let changed: Vec<_> = file
+            .chunks(PAGE_BYTES)
+            .enumerate()
+            .filter(|(_, page)| before.next() != Some(page))
+            .collect();
         let mut frames = Vec::new();
         let mut groups = changed.chunks(PAGES_PER_FRAME).peekable();
         while let Some(group) = groups.next() {
-            let put: BTreeMap<_, _> =
-                group.iter().map(|(number, page)| (number, BASE64.encode(page))).collect();
-            let frame = Outgoing::new("pages").with("size", file.len() / PAGE_BYTES).with("put", put);
+            let put: BTreeMap<_, _> = group
+                .iter()
+                .map(|(number, page)| (number, BASE64.encode(page)))
+                .collect();
+            let frame = Outgoing::new("pages")
+                .with("size", file.len() / PAGE_BYTES)
+                .with("put", put);
             frames.push(outlet.encode(frame.with("more", groups.peek().is_some()))?);
         }
         self.image.resize(file.len(), 0);
@@ -154,12 +188,24 @@ mod tests {
                 outlet.send(Outgoing::new("send"))?;
                 Ok(db.execute_batch(sql)?)
             });
-            let frames = outlet.link.next_batch().into_iter().map(|frame| Incoming::read(&frame).unwrap());
-            frames.map(|frame| format!("{} {:?}", frame.t, frame.put.keys())).collect::<Vec<_>>()
+            let frames = outlet
+                .link
+                .next_batch()
+                .into_iter()
+                .map(|frame| Incoming::read(&frame).unwrap());
+            frames
+                .map(|frame| format!("{} {:?}", frame.t, frame.put.keys()))
+                .collect::<Vec<_>>()
         };
-        assert_eq!(run("CREATE TABLE a (x); CREATE TABLE b (x)"), ["pages [0, 1, 2]", "send []"]);
+        assert_eq!(
+            run("CREATE TABLE a (x); CREATE TABLE b (x)"),
+            ["pages [0, 1, 2]", "send []"]
+        );
         assert_eq!(run("SELECT * FROM b"), ["send []"]);
-        assert_eq!(run("INSERT INTO a VALUES (1); INSERT INTO missing VALUES (1)"), ["send []"]);
+        assert_eq!(
+            run("INSERT INTO a VALUES (1); INSERT INTO missing VALUES (1)"),
+            ["send []"]
+        );
         assert_eq!(
             run("PRAGMA max_page_count = 9999; INSERT INTO a VALUES (zeroblob(11000000))"),
             ["send []"]

@@ -78,7 +78,8 @@ impl<A: Agent> Context<A> {
         agent.validate(&next, writer.map_or(Source::Server, Source::Client))?;
         let json = encode::<A>(&next, self.outlet())?;
         let frame = || Outgoing::new("state").json("value", &json);
-        self.outlet().send(frame().maybe("from", writer.map(Connection::number)))?;
+        self.outlet()
+            .send(frame().maybe("from", writer.map(Connection::number)))?;
         // A writer is not sent its own write, but the type may have dropped or added fields.
         if written.is_some_and(|written| !is_same_json(written, &json)) {
             self.outlet().notify(frame());
@@ -88,7 +89,11 @@ impl<A: Agent> Context<A> {
         let (context, writer) = (self.clone(), writer.cloned());
         self.spawn(async move {
             agent
-                .on_state_changed(&context, &next, writer.as_ref().map_or(Source::Server, Source::Client))
+                .on_state_changed(
+                    &context,
+                    &next,
+                    writer.as_ref().map_or(Source::Server, Source::Client),
+                )
                 .await
         });
         Ok(given)
@@ -99,17 +104,25 @@ impl<A: Agent> Context<A> {
 pub fn load<A: Agent>(agent: &A, outlet: &Outlet, stored: &Json) -> Result<A::State> {
     if stored.is_present() {
         return stored.read().map_err(|error| {
-            Error::new(format_args!("the stored state does not match the agent's `State` type: {error}"))
+            Error::new(format_args!(
+                "the stored state does not match the agent's `State` type: {error}"
+            ))
         });
     }
-    let Some(initial) = agent.initial_state() else { return Ok(A::State::default()) };
+    let Some(initial) = agent.initial_state() else {
+        return Ok(A::State::default());
+    };
     outlet.send_control(Outgoing::new("state").json("value", &encode::<A>(&initial, outlet)?))?;
     Ok(initial)
 }
 
 fn encode<A: Agent>(state: &A::State, outlet: &Outlet) -> Result<Json> {
     let json = Json::of(state)?;
-    limits::check("the state", json.text().len(), outlet.link.sizes().message_bytes_max)?;
+    limits::check(
+        "the state",
+        json.text().len(),
+        outlet.link.sizes().message_bytes_max,
+    )?;
     // NaN, for one, is written as `null`. Once stored, it would keep the instance from ever starting again.
     json.read::<A::State>().map_err(|error| {
         Error::new(format_args!(
@@ -129,7 +142,9 @@ fn is_same_json(a: &Json, b: &Json) -> bool {
                 a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same(a, b))
             }
             (Value::Object(a), Value::Object(b)) => {
-                a.len() == b.len() && a.iter().all(|(name, a)| b.get(name).is_some_and(|b| same(a, b)))
+                a.len() == b.len()
+                    && a.iter()
+                        .all(|(name, a)| b.get(name).is_some_and(|b| same(a, b)))
             }
             _ => a == b,
         }

@@ -30,12 +30,22 @@ pub struct Task {
 
 impl From<Value> for Task {
     fn from(mut details: Value) -> Self {
-        let mut take =
-            |name| details.as_object_mut().and_then(|fields| fields.remove(name)).unwrap_or_default();
+        let mut take = |name| {
+            details
+                .as_object_mut()
+                .and_then(|fields| fields.remove(name))
+                .unwrap_or_default()
+        };
         let input = take("input");
         let [id, client_agent_id, capability] = ["id", "client_agent_id", "capability"]
             .map(|name| take(name).as_str().unwrap_or_default().to_owned());
-        Self { id, client_agent_id, capability, input, details }
+        Self {
+            id,
+            client_agent_id,
+            capability,
+            input,
+            details,
+        }
     }
 }
 
@@ -54,7 +64,11 @@ pub struct Chunk {
 
 impl<T: Into<String>> From<T> for Chunk {
     fn from(content: T) -> Self {
-        Self { content: content.into(), kind: None, metadata: None }
+        Self {
+            content: content.into(),
+            kind: None,
+            metadata: None,
+        }
     }
 }
 
@@ -66,7 +80,10 @@ pub struct TaskStream {
 
 impl TaskStream {
     pub(crate) fn new(flow: Arc<Flow>) -> Self {
-        Self { flow, sent_bytes: AtomicU64::new(0) }
+        Self {
+            flow,
+            sent_bytes: AtomicU64::new(0),
+        }
     }
 
     /// Sends a chunk. The call waits if the send buffer is full.
@@ -77,9 +94,13 @@ impl TaskStream {
     pub async fn send(&self, chunk: impl Into<Chunk>) -> Result {
         let chunk = chunk.into();
         let bytes = serde_json::to_vec(&chunk)?.len() as u64;
-        self.flow.send(Outgoing::part(self.flow.event).with("value", chunk))?;
+        self.flow
+            .send(Outgoing::part(self.flow.event).with("value", chunk))?;
         let sent = self.sent_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        self.flow.cancelled.run_until_cancelled(self.flow.wait_for_reader(sent)).await;
+        self.flow
+            .cancelled
+            .run_until_cancelled(self.flow.wait_for_reader(sent))
+            .await;
         Ok(())
     }
 }

@@ -38,30 +38,48 @@ pub struct Schedule {
 
 impl From<When> for Schedule {
     fn from(when: When) -> Self {
-        Self { when, id: None, idempotent: None, attempts: None, backoff: None }
+        Self {
+            when,
+            id: None,
+            idempotent: None,
+            attempts: None,
+            backoff: None,
+        }
     }
 }
 
 impl Schedule {
     /// Sets the id of the timer. An existing timer with the same id is replaced.
     pub fn id(self, id: &str) -> Self {
-        Self { id: Some(id.to_owned()), ..self }
+        Self {
+            id: Some(id.to_owned()),
+            ..self
+        }
     }
 
     /// If true, an identical existing timer is reused. The default is true for repeating timers, so you can safely
     /// create them in `on_start`.
     pub fn idempotent(self, idempotent: bool) -> Self {
-        Self { idempotent: Some(idempotent), ..self }
+        Self {
+            idempotent: Some(idempotent),
+            ..self
+        }
     }
 
     /// Sets the maximum number of tries for each run. The default is 3.
     pub fn attempts(self, attempts: u32) -> Self {
-        Self { attempts: Some(attempts), ..self }
+        Self {
+            attempts: Some(attempts),
+            ..self
+        }
     }
 
     /// Sets the initial and the maximum delay between tries. The defaults are 100 ms and 3 s.
     pub fn backoff(self, first: Duration, longest: Duration) -> Self {
-        Self { backoff: Some((first, longest)), ..self }
+        Self {
+            backoff: Some((first, longest)),
+            ..self
+        }
     }
 
     fn question(self) -> Outgoing {
@@ -70,11 +88,17 @@ impl Schedule {
             .maybe("idempotent", self.idempotent)
             .maybe("attempts", self.attempts)
             .maybe("pause_ms", self.backoff.map(|(first, _)| first.as_millis()))
-            .maybe("pause_max_ms", self.backoff.map(|(_, longest)| longest.as_millis()));
+            .maybe(
+                "pause_max_ms",
+                self.backoff.map(|(_, longest)| longest.as_millis()),
+            );
         match self.when {
-            When::At(time) => {
-                question.with("at", time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis())
-            }
+            When::At(time) => question.with(
+                "at",
+                time.duration_since(UNIX_EPOCH)
+                    .unwrap_or_default()
+                    .as_millis(),
+            ),
             When::After(delay) => question.with("after_s", delay.as_secs_f64()),
             When::Every(interval) => question.with("every_s", interval.as_secs_f64()),
             When::Cron(expression) => question.with("cron", expression),
@@ -131,7 +155,11 @@ impl<A: Agent> Context<A> {
         call: &str,
         payload: impl Serialize,
     ) -> Result<Timer> {
-        let question = when.into().question().with("call", call).with("payload", payload);
+        let question = when
+            .into()
+            .question()
+            .with("call", call)
+            .with("payload", payload);
         self.outlet().ask(question).await?.read()
     }
 
@@ -152,8 +180,11 @@ impl<A: Agent> Context<A> {
     pub async fn timers(&self) -> Result<Vec<Timer>> {
         let mut timers = Vec::new();
         loop {
-            let page: Page =
-                self.outlet().ask(Outgoing::ask("schedules").with("skip", timers.len())).await?.read()?;
+            let page: Page = self
+                .outlet()
+                .ask(Outgoing::ask("schedules").with("skip", timers.len()))
+                .await?
+                .read()?;
             timers.extend(page.list);
             if !page.more {
                 return Ok(timers);
@@ -167,7 +198,13 @@ impl<A: Agent> Context<A> {
     ///
     /// Fails for the same reasons as [`Context::timers`].
     pub async fn timer(&self, id: &str) -> Result<Option<Timer>> {
-        Ok(self.outlet().ask(Outgoing::ask("schedules").with("id", id)).await?.read::<Page>()?.list.pop())
+        Ok(self
+            .outlet()
+            .ask(Outgoing::ask("schedules").with("id", id))
+            .await?
+            .read::<Page>()?
+            .list
+            .pop())
     }
 
     /// Removes the timers and queued items for which `which` returns true. Returns the number removed.
@@ -189,6 +226,9 @@ impl<A: Agent> Context<A> {
     ///
     /// Fails for the same reasons as [`Context::timers`].
     pub async fn cancel_timer(&self, id: &str) -> Result<bool> {
-        self.outlet().ask(Outgoing::ask("cancel").with("id", id)).await?.read()
+        self.outlet()
+            .ask(Outgoing::ask("cancel").with("id", id))
+            .await?
+            .read()
     }
 }

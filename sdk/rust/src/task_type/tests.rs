@@ -25,7 +25,8 @@ fn found<T: DeserializeOwned + Serialize>(given: &Value) -> Result<Value> {
 
 #[test]
 fn an_input_is_found_wherever_a_client_has_put_it_and_a_bad_one_names_its_field() {
-    let cases: Vec<Value> = serde_json::from_str(include_str!("../../../tests/inputs.json")).unwrap();
+    let cases: Vec<Value> =
+        serde_json::from_str(include_str!("../../../tests/inputs.json")).unwrap();
     for case in cases {
         let decode = match text(&case["type"]) {
             "order" => found::<Order>,
@@ -35,7 +36,10 @@ fn an_input_is_found_wherever_a_client_has_put_it_and_a_bad_one_names_its_field(
         match decode(&case["given"]) {
             Ok(input) => assert_eq!(input, case["found"], "{case}"),
             Err(error) => {
-                assert_eq!((error.code(), error.is_fatal()), (Some("invalid_input"), true));
+                assert_eq!(
+                    (error.code(), error.is_fatal()),
+                    (Some("invalid_input"), true)
+                );
                 assert_eq!(error.details()["field"], case["field"], "{case}");
                 assert!(error.to_string().contains(text(&case["field"])), "{error}");
             }
@@ -48,7 +52,10 @@ fn an_input_that_looks_like_a_text_or_a_message_arrives_as_it_is() {
     let inputs = json!([{ "text": "[1]" }, { "text": "hello" }, { "message": { "parts": [] } }, "[1]", null]);
     for input in items(&inputs) {
         for has_options in [false, true] {
-            assert_eq!(found::<Value>(&as_task_input(input.clone(), has_options)).as_ref(), Ok(input));
+            assert_eq!(
+                found::<Value>(&as_task_input(input.clone(), has_options)).as_ref(),
+                Ok(input)
+            );
         }
     }
 }

@@ -84,7 +84,8 @@ impl Attempt {
     ) -> Self {
         let lost = CancellationToken::new();
         let number = claim["attempt"].as_u64().unwrap_or(1);
-        let behind_ms = ms_of(&claim["task"]["updated_at"]).map(|claimed| claimed.saturating_sub(now_ms()));
+        let behind_ms =
+            ms_of(&claim["task"]["updated_at"]).map(|claimed| claimed.saturating_sub(now_ms()));
         let behind_ms = behind_ms.filter(|ms| *ms >= SKEW_MS_MIN).unwrap_or(0);
         Self {
             api: channel.api.clone(),
@@ -124,13 +125,17 @@ impl Attempt {
     /// Also reads the records that did not fit into the claim.
     pub async fn load(&self, mut claim: Value) -> Result {
         let records = self.read_records(claim["records"].take(), "").await?;
-        self.state.lock().restore(records, &claim["checkpoint"]["state"], self.number);
+        self.state
+            .lock()
+            .restore(records, &claim["checkpoint"]["state"], self.number);
         Ok(())
     }
 
     /// Asks the server for the outcomes that no event has brought.
     pub async fn refresh(&self) -> Result {
-        self.read_records(json!({ "next": 0 }), "&waiting=true").await.map(drop)
+        self.read_records(json!({ "next": 0 }), "&waiting=true")
+            .await
+            .map(drop)
     }
 
     async fn read_records(&self, mut page: Value, query: &str) -> Result<Vec<Record>> {
@@ -138,8 +143,16 @@ impl Attempt {
         loop {
             check_language(&page).map_err(|error| self.fail_with(error))?;
             records.extend(self.change(|state| state.read_page(&mut page))?);
-            let Some(next) = page["next"].as_u64() else { return Ok(records) };
-            page = self.api.get(&task_path(self.id(), &format!("/records?from={next}{query}"))).await?;
+            let Some(next) = page["next"].as_u64() else {
+                return Ok(records);
+            };
+            page = self
+                .api
+                .get(&task_path(
+                    self.id(),
+                    &format!("/records?from={next}{query}"),
+                ))
+                .await?;
         }
     }
 
@@ -189,7 +202,11 @@ impl Attempt {
     }
 
     pub fn check_running(&self) -> Result {
-        if self.ended.is_cancelled() { Err(ended()) } else { check_awaited() }
+        if self.ended.is_cancelled() {
+            Err(ended())
+        } else {
+            check_awaited()
+        }
     }
 
     pub fn stop_reason(&self) -> Option<StopReason> {
@@ -225,7 +242,12 @@ impl Attempt {
     }
 
     /// Meanwhile the task may be parked.
-    pub async fn wait_in<T>(&self, key: &str, wait: Wait, end: impl Future<Output = Result<T>>) -> Result<T> {
+    pub async fn wait_in<T>(
+        &self,
+        key: &str,
+        wait: Wait,
+        end: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         let set = |wait| {
             self.change(|state| {
                 state.replay.set_wait(key, wait);
@@ -241,7 +263,9 @@ impl Attempt {
     /// The key of the scope that the caller is in.
     pub fn scope(&self) -> Result<String> {
         self.check_running()?;
-        Ok(PLACE.try_with(|(_, key)| key.clone()).unwrap_or_else(|_| ROOT.into()))
+        Ok(PLACE
+            .try_with(|(_, key)| key.clone())
+            .unwrap_or_else(|_| ROOT.into()))
     }
 
     /// Runs the handler, or one try of a step's function.
@@ -251,7 +275,10 @@ impl Attempt {
         work: F,
     ) -> impl Future<Output = F::Output> + use<F> {
         self.state.lock().anchor();
-        OLDER_LISTS.scope(self.has_older_records(), PLACE.scope((self.clone(), key.to_owned()), work))
+        OLDER_LISTS.scope(
+            self.has_older_records(),
+            PLACE.scope((self.clone(), key.to_owned()), work),
+        )
     }
 
     /// Whether an older library has written any of the task's records.
@@ -276,13 +303,15 @@ impl Attempt {
         self.change(|state| check_awaited().and_then(|()| state.replay.write(scope, part)))?;
         // A handler that awaits nothing else could not be cancelled.
         tokio::task::coop::consume_budget().await;
-        self.unless_ended(self.until(|state| (!state.replay.outbox.is_full()).then_some(()))).await
+        self.unless_ended(self.until(|state| (!state.replay.outbox.is_full()).then_some(())))
+            .await
     }
 
     /// Returns once the server has all output, records and log lines.
     pub async fn flush(&self) {
         self.change(|state| state.replay.save_all());
-        self.until(|state| state.replay.outbox.is_flushed().then_some(())).await;
+        self.until(|state| state.replay.outbox.is_flushed().then_some(()))
+            .await;
     }
 
     pub fn report_left_behind(&self, scope: &str) {
@@ -309,7 +338,8 @@ impl Attempt {
     }
 
     pub async fn send(&self, action: &str, fields: Value) -> Result {
-        self.send_encoded(action, self.with_claim(fields).to_string()).await
+        self.send_encoded(action, self.with_claim(fields).to_string())
+            .await
     }
 
     pub async fn send_encoded(&self, action: &str, payload: String) -> Result {
@@ -318,7 +348,9 @@ impl Attempt {
 
     /// For the answer to a request that needs the claim.
     pub fn ending_if_lost<T: Default>(&self, answer: Result<T>) -> Result<T> {
-        let Some(reason) = answer.as_ref().err().and_then(StopReason::of_refusal) else { return answer };
+        let Some(reason) = answer.as_ref().err().and_then(StopReason::of_refusal) else {
+            return answer;
+        };
         self.lose(reason);
         Ok(T::default())
     }
@@ -326,7 +358,10 @@ impl Attempt {
 
 /// A thread can outlive its step, and must not write into whatever runs next.
 fn check_awaited() -> Result {
-    if ABANDONED.try_with(CancellationToken::is_cancelled).unwrap_or(false) {
+    if ABANDONED
+        .try_with(CancellationToken::is_cancelled)
+        .unwrap_or(false)
+    {
         return Err(Error::coded(
             "claim_lost",
             "this thread can no longer use the task, because the step that started this thread has \

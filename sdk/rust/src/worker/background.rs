@@ -75,7 +75,10 @@ impl Task {
     #[must_use]
     pub fn scheduled_by(&self) -> Option<ScheduledBy<'_>> {
         let by = &self.0.task["schedule"];
-        Some(ScheduledBy { name: by["name"].as_str()?, due_at: by["due_at"].as_str()? })
+        Some(ScheduledBy {
+            name: by["name"].as_str()?,
+            due_at: by["due_at"].as_str()?,
+        })
     }
 
     /// Starts a child task in the background, and returns its id without waiting for the result. The child keeps
@@ -88,14 +91,23 @@ impl Task {
     pub fn start_to(&self, target: impl Into<Target>, input: impl Serialize) -> Start {
         let target = target.into();
         let submission = Submission::new(self.0.api.clone(), input).to(&target);
-        Start { task: self.clone(), target: target.key(), id: None, submission }
+        Start {
+            task: self.clone(),
+            target: target.key(),
+            id: None,
+            submission,
+        }
     }
 
     /// Adds a turn to the conversation of this task or of its root task. The end user sees the answer, but not the
     /// instruction.
     pub fn post(&self, instruction: impl Serialize) -> Post {
         let submission = Submission::new(self.0.api.clone(), instruction).instruction();
-        Post { task: self.clone(), conversation: None, submission }
+        Post {
+            task: self.clone(),
+            conversation: None,
+            submission,
+        }
     }
 
     /// Sets the title of the conversation that this task or its root task belongs to.
@@ -104,7 +116,10 @@ impl Task {
     /// characters.
     pub async fn set_title(&self, title: &str) -> Result {
         let title: String = title.trim().chars().take(TITLE_CHARS_MAX).collect();
-        let (path, patch) = (task_path(self.id(), "/conversation"), json!({ "title": title }));
+        let (path, patch) = (
+            task_path(self.id(), "/conversation"),
+            json!({ "title": title }),
+        );
         let setting = async {
             match self.0.api.request(Method::PATCH, &path, &patch).await {
                 Err(error) if lacks_conversation(&error) => Err(Error::fatal(
@@ -114,7 +129,13 @@ impl Task {
                 patched => patched.map(|_| Value::Null),
             }
         };
-        once(self, Step::new("set the title").exempt_from_budget(), setting).await.map(drop)
+        once(
+            self,
+            Step::new("set the title").exempt_from_budget(),
+            setting,
+        )
+        .await
+        .map(drop)
     }
 
     /// Builds a schedule for this task's end user. If this task is part of a conversation, each run adds a turn to
@@ -134,7 +155,10 @@ impl Task {
                 once(&task, Step::new(&format!("schedule {name}")), declaring).await
             })
         });
-        Scheduling::new(Submission::new(self.0.api.clone(), input).target(target), declare)
+        Scheduling::new(
+            Submission::new(self.0.api.clone(), input).target(target),
+            declare,
+        )
     }
 
     /// Returns the schedules of this task's end user, sorted by name.
@@ -150,7 +174,12 @@ impl Task {
     pub async fn delete_schedule(&self, name: &str) -> Result<bool> {
         let path = schedule_path(self, name);
         let deleting = async { schedules::delete(&self.0.api, &path).await.map(Value::Bool) };
-        let deleted = once(self, Step::new(&format!("delete schedule {name}")), deleting).await?;
+        let deleted = once(
+            self,
+            Step::new(&format!("delete schedule {name}")),
+            deleting,
+        )
+        .await?;
         Ok(deleted == true)
     }
 }
@@ -158,20 +187,34 @@ impl Task {
 impl Start {
     /// Identifies this call in a replay. By default, a call is identified by its target and input.
     pub fn id(self, id: &str) -> Self {
-        Self { id: Some(id.to_owned()), ..self }
+        Self {
+            id: Some(id.to_owned()),
+            ..self
+        }
     }
 
     /// Sets any field of the REST request, such as `deadline_ms`.
     pub fn field(self, name: &str, value: impl Into<Value>) -> Self {
-        Self { submission: self.submission.field(name, value), ..self }
+        Self {
+            submission: self.submission.field(name, value),
+            ..self
+        }
     }
 
     pub(crate) fn typed(self) -> Self {
-        Self { submission: self.submission.typed(), ..self }
+        Self {
+            submission: self.submission.typed(),
+            ..self
+        }
     }
 
     async fn run(self) -> Result<String> {
-        let Self { task, target, id, submission } = self;
+        let Self {
+            task,
+            target,
+            id,
+            submission,
+        } = self;
         warn_of_own_key(&task.0, &submission);
         let input = submission.input.clone()?;
         let request = submission.unstreamed()?.into_request()?;
@@ -203,30 +246,52 @@ impl IntoFuture for Start {
 impl Post {
     /// Sets the capability name or agent id that answers. The default is the target of the end user's last message.
     pub fn target(self, target: &str) -> Self {
-        Self { submission: self.submission.target(target), ..self }
+        Self {
+            submission: self.submission.target(target),
+            ..self
+        }
     }
 
     /// The name of a different conversation to post to. The conversation belongs to the task's end user.
     pub fn conversation(self, name: &str) -> Self {
-        Self { conversation: Some(name.to_owned()), ..self }
+        Self {
+            conversation: Some(name.to_owned()),
+            ..self
+        }
     }
 
     /// Sets any field of the REST request, such as `options`.
     pub fn field(self, name: &str, value: impl Into<Value>) -> Self {
-        Self { submission: self.submission.field(name, value), ..self }
+        Self {
+            submission: self.submission.field(name, value),
+            ..self
+        }
     }
 
     pub(crate) fn typed(self) -> Self {
-        Self { submission: self.submission.typed(), ..self }
+        Self {
+            submission: self.submission.typed(),
+            ..self
+        }
     }
 
     async fn run(self) -> Result {
-        let Self { task, conversation, submission } = self;
+        let Self {
+            task,
+            conversation,
+            submission,
+        } = self;
         let query = conversation.map(|name| format!("?conversation={}", escaped(&name)));
         let path = task_path(task.id(), &format!("/turns{}", query.unwrap_or_default()));
         let has_own_key = submission.has_own_key();
         let sending = send(&task, &path, submission.into_request()?, has_own_key);
-        once(&task, Step::new("post an instruction").exempt_from_budget(), sending).await.map(drop)
+        once(
+            &task,
+            Step::new("post an instruction").exempt_from_budget(),
+            sending,
+        )
+        .await
+        .map(drop)
     }
 }
 
@@ -238,7 +303,9 @@ async fn send(task: &Task, path: &str, mut turn: Value, has_own_key: bool) -> Re
     resolve_provider(&task.0.api, &mut turn).await?;
     match task.0.api.post(path, &turn).await {
         // An attempt that was lost before its record has posted this, in other words.
-        Err(error) if error.code() == Some("idempotency_mismatch") && !has_own_key => Ok(Value::Null),
+        Err(error) if error.code() == Some("idempotency_mismatch") && !has_own_key => {
+            Ok(Value::Null)
+        }
         Err(error) if lacks_conversation(&error) => Err(Error::fatal(
             "this task is not part of a conversation: pass `conversation` to specify where to post",
         )),

@@ -28,14 +28,19 @@ pub struct Position {
 impl Position {
     /// The amount that an acceptance would sign.
     pub fn price(&self) -> Amount {
-        self.own.map_or(self.theirs, |own| Amount((own.0 + self.theirs.0) / 2))
+        self.own
+            .map_or(self.theirs, |own| Amount((own.0 + self.theirs.0) / 2))
     }
 
     pub fn buyer_move(&self, limit: Amount) -> Move {
         if self.price() <= limit {
             return Move::Accept;
         }
-        self.counter(2 * limit.0 - self.theirs.0, BUYER_OFFERS_MAX, "the price is above the buyer's limit")
+        self.counter(
+            2 * limit.0 - self.theirs.0,
+            BUYER_OFFERS_MAX,
+            "the price is above the buyer's limit",
+        )
     }
 
     pub fn seller_move(&self, price: Amount, floor: Amount) -> Move {
@@ -43,9 +48,21 @@ impl Position {
         if self.is_signed && self.price() >= if is_first { price } else { floor } {
             return Move::Accept;
         }
-        let asked = if is_first { price.0.min(2 * self.theirs.max(floor).0) } else { 0 };
-        let reason = if self.is_signed { "the offer is too low" } else { "the offer is not signed" };
-        self.counter(asked.max(2 * floor.0 - self.theirs.0), SELLER_OFFERS_MAX, reason)
+        let asked = if is_first {
+            price.0.min(2 * self.theirs.max(floor).0)
+        } else {
+            0
+        };
+        let reason = if self.is_signed {
+            "the offer is too low"
+        } else {
+            "the offer is not signed"
+        };
+        self.counter(
+            asked.max(2 * floor.0 - self.theirs.0),
+            SELLER_OFFERS_MAX,
+            reason,
+        )
     }
 
     fn counter(&self, micros: i128, offers_max: usize, reason: &str) -> Move {
@@ -66,7 +83,13 @@ mod tests {
 
     fn position(theirs: Amount, own: &[Amount]) -> Position {
         let max_amount = Some(Amount(2 * PRICE.0));
-        Position { theirs, is_signed: true, own: own.last().copied(), own_offers: own.len(), max_amount }
+        Position {
+            theirs,
+            is_signed: true,
+            own: own.last().copied(),
+            own_offers: own.len(),
+            max_amount,
+        }
     }
 
     fn up_to(highest: Amount) -> impl Iterator<Item = Amount> {
@@ -77,7 +100,11 @@ mod tests {
         let (mut own, mut theirs) = (Vec::new(), vec![offer]);
         for is_seller in [true, false].repeat(5) {
             let now = position(*theirs.last().unwrap(), &own);
-            match if is_seller { now.seller_move(PRICE, floor) } else { now.buyer_move(limit) } {
+            match if is_seller {
+                now.seller_move(PRICE, floor)
+            } else {
+                now.buyer_move(limit)
+            } {
                 Move::Accept => return Some(now.price()),
                 Move::Reject(_) => return None,
                 Move::Counter(amount) => own.push(amount),
@@ -113,7 +140,14 @@ mod tests {
                     };
                     assert!(signed(now.buyer_move(bound)) <= bound);
                     assert!(signed(now.seller_move(PRICE, bound)) >= bound);
-                    assert_ne!(Position { is_signed: false, ..now }.seller_move(PRICE, bound), Move::Accept);
+                    assert_ne!(
+                        Position {
+                            is_signed: false,
+                            ..now
+                        }
+                        .seller_move(PRICE, bound),
+                        Move::Accept
+                    );
                 }
             }
         }

@@ -35,17 +35,27 @@ pub struct Call<Output = Value> {
 impl<Output> Call<Output> {
     /// Identifies this call in a replay. By default, a call is identified by its target and input.
     pub fn id(self, id: &str) -> Self {
-        Self { id: Some(id.to_owned()), ..self }
+        Self {
+            id: Some(id.to_owned()),
+            ..self
+        }
     }
 
     /// Sets any field of the REST request, such as `deadline_ms`.
     pub fn field(self, name: &str, value: impl Into<Value>) -> Self {
-        Self { submission: self.submission.field(name, value), ..self }
+        Self {
+            submission: self.submission.field(name, value),
+            ..self
+        }
     }
 
     /// Chooses one of the agent's capabilities.
     pub fn capability(self, capability: &str) -> Self {
-        Self { target: self.target.capability(capability), ..self }.field("capability", capability)
+        Self {
+            target: self.target.capability(capability),
+            ..self
+        }
+        .field("capability", capability)
     }
 
     /// Reserves this amount in escrow, and pays it when the child completes.
@@ -66,21 +76,45 @@ impl<Output> Call<Output> {
     }
 
     fn with_output<Other>(self) -> Call<Other> {
-        let Self { attempt, target, id, submission, .. } = self;
-        Call { attempt, target, id, submission, output: PhantomData }
+        let Self {
+            attempt,
+            target,
+            id,
+            submission,
+            ..
+        } = self;
+        Call {
+            attempt,
+            target,
+            id,
+            submission,
+            output: PhantomData,
+        }
     }
 }
 
 impl Call {
     pub(crate) fn typed<Output>(self) -> Call<Output> {
-        Self { submission: self.submission.typed(), ..self }.with_output()
+        Self {
+            submission: self.submission.typed(),
+            ..self
+        }
+        .with_output()
     }
 
     async fn run(self) -> Result<Value> {
-        let Self { attempt, target, id, submission, .. } = self;
+        let Self {
+            attempt,
+            target,
+            id,
+            submission,
+            ..
+        } = self;
         let input = submission.input.clone()?;
         let asked = digest(json!([target.key(), input]));
-        let name = id.clone().unwrap_or_else(|| format!("{}:{}", target.key(), digest(input)));
+        let name = id
+            .clone()
+            .unwrap_or_else(|| format!("{}:{}", target.key(), digest(input)));
         let identity = Identity::new(
             Kind::Call,
             format!("call:{name}"),
@@ -99,7 +133,11 @@ impl Call {
         }
         let outcome = operation.read(outcome_of).unwrap_or(Ok(Value::Null));
         if let Err(error) = &outcome {
-            attempt.state.lock().replay.note_failure(&operation.key, error);
+            attempt
+                .state
+                .lock()
+                .replay
+                .note_failure(&operation.key, error);
         }
         operation.end(outcome).await
     }
@@ -116,7 +154,11 @@ impl<Output: DeserializeOwned + 'static> IntoFuture for Call<Output> {
 }
 
 async fn run_child(operation: &Operation, submission: Submission) -> Result {
-    let Operation { attempt, key, earlier } = operation;
+    let Operation {
+        attempt,
+        key,
+        earlier,
+    } = operation;
     let listener = Listener::new(attempt, key);
     let wait = || Wait::Children(key.clone());
     let is_streamed = submission.is_streamed();
@@ -128,19 +170,36 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
             resolve_provider(&attempt.api, &mut task).await?;
             attempt.change(|state| {
                 let request = request_of(task, key, state.replay.records.get(key));
-                state.children.queue.push_back(Creation { request, listener: key.clone(), index: 0 });
+                state.children.queue.push_back(Creation {
+                    request,
+                    listener: key.clone(),
+                    index: 0,
+                });
             });
-            let child = operation.wait(wait(), listener.until(|inbox| inbox.created.pop())).await?.1?;
+            let child = operation
+                .wait(wait(), listener.until(|inbox| inbox.created.pop()))
+                .await?
+                .1?;
             let id = text(&child["id"]).to_owned();
-            operation.commit_wait(Some(task_part(&child)), |record| record.child = Some(id.clone())).await?;
+            operation
+                .commit_wait(Some(task_part(&child)), |record| {
+                    record.child = Some(id.clone())
+                })
+                .await?;
             id
         }
     };
     // A checkpoint has not kept the end of a child, but has kept its order.
-    if let Some((known, order)) =
-        operation.read(|record| record.state.text.clone().zip(Some(record.order))).flatten()
+    if let Some((known, order)) = operation
+        .read(|record| record.state.text.clone().zip(Some(record.order)))
+        .flatten()
     {
-        let end = End::of(attempt, attempt.api.get(&task_path(&id, "")).await?, Some(known)).await?;
+        let end = End::of(
+            attempt,
+            attempt.api.get(&task_path(&id, "")).await?,
+            Some(known),
+        )
+        .await?;
         let replay = &mut attempt.state.lock().replay;
         let record = replay.record(key, Status::Completed);
         end.fill(record);
@@ -154,20 +213,34 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
             attempt.change(|state| state.child_ended(&child));
         }
     }
-    attempt.state.lock().outcomes.listen(format!("child:{id}"), key);
+    attempt
+        .state
+        .lock()
+        .outcomes
+        .listen(format!("child:{id}"), key);
     if is_streamed {
         if *earlier == Some(Status::Waiting) {
             // A retry writes the record's output, in which the child's part must precede those that name it as their parent.
             let mut part = task_part(&attempt.api.get(&task_path(&id, "")).await?);
             part["status"] = "pending".into();
-            attempt.state.lock().replay.scope_mut(key).final_parts.push(part.into());
+            attempt
+                .state
+                .lock()
+                .replay
+                .scope_mut(key)
+                .final_parts
+                .push(part.into());
         }
         Box::pin(relay(operation, &listener, &id)).await?;
     }
-    let child = operation.wait(wait(), listener.until(|inbox| inbox.ended.pop_front())).await?;
+    let child = operation
+        .wait(wait(), listener.until(|inbox| inbox.ended.pop_front()))
+        .await?;
     operation.order_outcome(&format!("child:{id}")).await?;
     let end = End::of(attempt, child, None).await?;
-    operation.commit_end(Some(end.part.clone()), |record| end.fill(record)).await
+    operation
+        .commit_end(Some(end.part.clone()), |record| end.fill(record))
+        .await
 }
 
 /// How a child has ended: with its result, or with its error as the API shows it.
@@ -177,10 +250,17 @@ pub(super) struct End {
 }
 
 impl End {
-    pub async fn of(attempt: &Attempt, mut child: Value, known_text: Option<String>) -> Result<Self> {
+    pub async fn of(
+        attempt: &Attempt,
+        mut child: Value,
+        known_text: Option<String>,
+    ) -> Result<Self> {
         let (part, id) = (task_part(&child), text(&child["id"]).to_owned());
         if child["status"] != "completed" {
-            return Ok(Self { part, outcome: Err(child["error"].take()) });
+            return Ok(Self {
+                part,
+                outcome: Err(child["error"].take()),
+            });
         }
         if child["output_omitted"] == true {
             child = attempt.api.get(&task_path(&id, "")).await?;
@@ -191,7 +271,11 @@ impl End {
         };
         Ok(Self {
             part,
-            outcome: Ok(if written.is_empty() { child["output"].take() } else { written.into() }),
+            outcome: Ok(if written.is_empty() {
+                child["output"].take()
+            } else {
+                written.into()
+            }),
         })
     }
 
@@ -247,10 +331,12 @@ pub(super) fn warn_of_own_key(attempt: &Attempt, submission: &Submission) {
 /// The key makes a lost answer harmless. A call that was withdrawn needs another.
 pub(super) fn request_of(mut task: Value, key: &str, record: Option<&Record>) -> Value {
     let with = |status| record.filter(|record| record.status == status);
-    let suffix = with(Status::Withdrawn).map(|record| format!("-{}", record.tries)).unwrap_or_default();
+    let suffix = with(Status::Withdrawn)
+        .map(|record| format!("-{}", record.tries))
+        .unwrap_or_default();
     task["key"] = (digest(json!(key)) + &suffix).into();
-    let continued =
-        with(Status::Pending).or_else(|| with(Status::Withdrawn).filter(|record| record.attempt > 0));
+    let continued = with(Status::Pending)
+        .or_else(|| with(Status::Withdrawn).filter(|record| record.attempt > 0));
     json!({ "task": task, "record": continued.map(|record| record.number) })
 }
 

@@ -22,7 +22,12 @@ impl Task {
         // The key leaves the amount out, or a replay that computes another one would pay again.
         let identity = Identity {
             recognition: Recognition::Effect,
-            ..Identity::new(Kind::Step, "charge".into(), &format!("charge {amount}"), Some(amount.into()))
+            ..Identity::new(
+                Kind::Step,
+                "charge".into(),
+                &format!("charge {amount}"),
+                Some(amount.into()),
+            )
         };
         let operation = Operation::begin(&self.0, identity).await?;
         if operation.is_finished() {
@@ -33,7 +38,11 @@ impl Task {
         if let Err(refusal) = &paid {
             self.0.check_running()?;
             // A retry may have more room, but must take the same path if the handler has dealt with the refusal.
-            self.0.state.lock().replay.record_failure(&operation.key, refusal, false);
+            self.0
+                .state
+                .lock()
+                .replay
+                .record_failure(&operation.key, refusal, false);
         }
         operation.end(paid).await
     }
@@ -48,7 +57,11 @@ async fn pay(task: &Task, operation: &Operation, amount: Amount) -> Result {
     };
     // A free charge is recorded too, because another agent may continue the task.
     let is_free = task.client() == attempt.agent.id;
-    let up_to = if is_free { None } else { Some(Amount::parse("up_to", task.up_to().ok_or_else(missing)?)?) };
+    let up_to = if is_free {
+        None
+    } else {
+        Some(Amount::parse("up_to", task.up_to().ok_or_else(missing)?)?)
+    };
     let earlier = Amount::parse("charged", attempt.task["charged"].as_str().unwrap_or("0"))?;
     order(attempt, key, Next::Step).await?;
     let commit = attempt.change(|state| {

@@ -16,17 +16,29 @@ const KINDS: [(&str, Kind); 5] = [
 /// The key of the scope around it, then the kind and name of the operation itself.
 fn parts_of(key: &str) -> Option<(&str, Kind, &str)> {
     let is_key = |key: &str| {
-        key == ROOT || key[stem_of(key).len()..].get(1..).is_some_and(|number| number.parse::<u32>().is_ok())
+        key == ROOT
+            || key[stem_of(key).len()..]
+                .get(1..)
+                .is_some_and(|number| number.parse::<u32>().is_ok())
     };
-    key.rmatch_indices('/').filter(|(at, _)| is_key(&key[..*at])).find_map(|(at, _)| {
-        let (prefix, kind) = KINDS.into_iter().find(|(prefix, _)| key[at..].starts_with(prefix))?;
-        Some((&key[..at], kind, stem_of(key).get(at + prefix.len()..).unwrap_or_default()))
-    })
+    key.rmatch_indices('/')
+        .filter(|(at, _)| is_key(&key[..*at]))
+        .find_map(|(at, _)| {
+            let (prefix, kind) = KINDS
+                .into_iter()
+                .find(|(prefix, _)| key[at..].starts_with(prefix))?;
+            Some((
+                &key[..at],
+                kind,
+                stem_of(key).get(at + prefix.len()..).unwrap_or_default(),
+            ))
+        })
 }
 
 fn fill(record: &mut Record, entry: &Value) {
     let field = |name: &str| entry[name].as_str().map(str::to_owned);
-    (record.question, record.digest, record.child) = (field("question"), field("digest"), field("child"));
+    (record.question, record.digest, record.child) =
+        (field("question"), field("digest"), field("child"));
     (record.state.message, record.state.text) = (field("message"), field("text"));
     record.state.until = entry["until"].as_u64().unwrap_or(0);
     if entry["answer"]["value"].is_boolean() {
@@ -46,9 +58,13 @@ fn fill(record: &mut Record, entry: &Value) {
 }
 
 fn add(records: &mut Records, entries: &Value, key: &str, attempt: u64, now: u64) {
-    let Some((parent, kind, name)) = parts_of(key).filter(|_| records.get(key).is_none()) else { return };
+    let Some((parent, kind, name)) = parts_of(key).filter(|_| records.get(key).is_none()) else {
+        return;
+    };
     add(records, entries, parent, attempt, now);
-    let order = entries[key]["order"].as_u64().and_then(|order| u32::try_from(order).ok());
+    let order = entries[key]["order"]
+        .as_u64()
+        .and_then(|order| u32::try_from(order).ok());
     records.last_order = records.last_order.max(order.unwrap_or(0));
     records.older_keys.insert(key.to_owned());
     let record = records.put(key, parent);
@@ -59,7 +75,12 @@ fn add(records: &mut Records, entries: &Value, key: &str, attempt: u64, now: u64
 }
 
 /// Adds the entries that are no records yet, and returns them.
-pub fn import_entries(records: &mut Records, entries: &Value, attempt: u64, now: u64) -> Vec<Value> {
+pub fn import_entries(
+    records: &mut Records,
+    entries: &Value,
+    attempt: u64,
+    now: u64,
+) -> Vec<Value> {
     let mut all: Vec<_> = entries.as_object().into_iter().flatten().collect();
     all.sort_by_key(|(_, entry)| entry["order"].as_u64().unwrap_or(u64::MAX));
     for (key, _) in all {

@@ -37,7 +37,11 @@ pub struct ChildParts {
 
 impl ChildParts {
     pub fn new(child: &str, buffer_to: u64) -> Self {
-        Self { child: child.to_owned(), buffer_to, ..Self::default() }
+        Self {
+            child: child.to_owned(),
+            buffer_to,
+            ..Self::default()
+        }
     }
 
     pub fn read(&mut self, Event { name, data, .. }: &Event, relayed: u64) -> Result {
@@ -48,13 +52,19 @@ impl ChildParts {
             }
             "stream.joined" => self.buffer_to = self.buffer_to.max(number("seq")),
             "stream.restart" if number("keep_seq") < relayed && relayed <= self.read_to => {
-                return self.unreadable("restarted", "discarded output that this task already committed");
+                return self.unreadable(
+                    "restarted",
+                    "discarded output that this task already committed",
+                );
             }
-            "stream.restart" if self.taken_to > number("keep_seq") => self.restart = Some(self.read_to + 1),
+            "stream.restart" if self.taken_to > number("keep_seq") => {
+                self.restart = Some(self.read_to + 1)
+            }
             "stream.restart" => self.buffer.retain(|(seq, _)| *seq <= number("keep_seq")),
             "stream.chunk" if number("seq") == self.read_to + 1 => {
                 self.read_to += 1;
-                self.buffer.extend(item_of(&self.child, data).map(|item| (self.read_to, item)));
+                self.buffer
+                    .extend(item_of(&self.child, data).map(|item| (self.read_to, item)));
             }
             "stream.done" | "stream.error"
                 if self.read_to >= self.buffer_to && data["error"]["type"] != "chunks_lost" =>
@@ -70,7 +80,9 @@ impl ChildParts {
     }
 
     pub fn take(&mut self) -> Option<(u64, Item)> {
-        let (seq, item) = self.buffer.pop_front_if(|_| self.read_to >= self.buffer_to)?;
+        let (seq, item) = self
+            .buffer
+            .pop_front_if(|_| self.read_to >= self.buffer_to)?;
         self.taken_to = seq;
         match &item {
             Item::Part(part) if is_answer_text(part) => self.taken_text.add(text(&part["text"])),
@@ -119,8 +131,13 @@ impl ChildParts {
             // A task's part may have changed its status since, and replaces the earlier one.
             rest.extend((!is_final || part["type"] == "task").then_some((seq, chunk)));
         }
-        let chunks = finals.into_iter().chain(rest).filter(|(_, chunk)| chunk["part"]["type"] != "step");
-        self.buffer = chunks.filter_map(|(seq, chunk)| Some((seq, item_of(&self.child, &chunk)?))).collect();
+        let chunks = finals
+            .into_iter()
+            .chain(rest)
+            .filter(|(_, chunk)| chunk["part"]["type"] != "step");
+        self.buffer = chunks
+            .filter_map(|(seq, chunk)| Some((seq, item_of(&self.child, &chunk)?)))
+            .collect();
         (self.buffer_to, self.has_ended) = (0, true);
         Ok(())
     }
@@ -137,12 +154,16 @@ impl ChildParts {
 }
 
 fn item_of(child: &str, chunk: &Value) -> Option<Item> {
-    let mut part = chunk.get("part").cloned().unwrap_or_else(|| json!({ "type": "text" }));
+    let mut part = chunk
+        .get("part")
+        .cloned()
+        .unwrap_or_else(|| json!({ "type": "text" }));
     let content = text(&chunk["content"]);
     match text(&part["type"]) {
         "step" => return Some(Item::Step),
         "text" if part["parent"].is_null() => {
-            return (!content.is_empty()).then(|| Item::Part(json!({ "type": "text", "text": content })));
+            return (!content.is_empty())
+                .then(|| Item::Part(json!({ "type": "text", "text": content })));
         }
         "text" => part["text"] = content.into(),
         "reasoning" | "tool_call" | "tool_result" | "file" | "data" | "task" => {}

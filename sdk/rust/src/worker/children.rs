@@ -69,7 +69,11 @@ impl Children {
 }
 
 /// With the number of children that had ended by then.
-fn take_batch(State { children, outcomes, .. }: &mut State) -> Option<(Vec<Creation>, usize)> {
+fn take_batch(
+    State {
+        children, outcomes, ..
+    }: &mut State,
+) -> Option<(Vec<Creation>, usize)> {
     let (mut batch, mut bytes) = (Vec::new(), 0);
     while batch.len() < children.room.unwrap_or(BATCH_MAX).min(BATCH_MAX)
         && bytes < BATCH_BYTES
@@ -91,8 +95,10 @@ pub fn has_ended(child: &Value) -> bool {
 
 pub fn child_of(answer: &Value) -> Result<Value> {
     let (code, refusal) = (text(&answer["refusal"]["reason"]), &answer["refusal"]);
-    let refused =
-        || Error::coded(code, refusal["message"].as_str().unwrap_or(code)).with_details(refusal.clone());
+    let refused = || {
+        Error::coded(code, refusal["message"].as_str().unwrap_or(code))
+            .with_details(refusal.clone())
+    };
     answer.get("child").cloned().ok_or_else(refused)
 }
 
@@ -111,9 +117,14 @@ fn deliver(
 ) -> Vec<Value> {
     let (mut deferred, mut unwanted) = (Vec::new(), Vec::new());
     for (place, mut creation) in batch.into_iter().enumerate() {
-        let child = answers.as_ref().map_err(Error::clone).and_then(|answers| child_of(&answers[place]));
+        let child = answers
+            .as_ref()
+            .map_err(Error::clone)
+            .and_then(|answers| child_of(&answers[place]));
         match child.as_ref().map_err(Error::details) {
-            Err(refusal) if refusal["setting"] == "limits.open_children_max" && refusal["limit"] != 0 => {
+            Err(refusal)
+                if refusal["setting"] == "limits.open_children_max" && refusal["limit"] != 0 =>
+            {
                 deferred.push(creation);
                 continue;
             }
@@ -124,7 +135,9 @@ fn deliver(
                     continue;
                 }
             }
-            Ok(child) if child["status"] == "cancelled" && child["error"]["message"] == UNWANTED => {
+            Ok(child)
+                if child["status"] == "cancelled" && child["error"]["message"] == UNWANTED =>
+            {
                 state.children.room = state.children.room.map(|room| room + 1);
                 creation.request["task"]["key"] =
                     format!("{}+", text(&creation.request["task"]["key"])).into();
@@ -142,7 +155,10 @@ fn deliver(
     }
     if !deferred.is_empty() {
         state.children.room = Some(state.children.ends - ends_before);
-        deferred.into_iter().rev().for_each(|creation| state.children.queue.push_front(creation));
+        deferred
+            .into_iter()
+            .rev()
+            .for_each(|creation| state.children.queue.push_front(creation));
     }
     unwanted
 }
@@ -151,10 +167,22 @@ pub async fn create_children(attempt: &Attempt) -> ! {
     loop {
         let (batch, ends_before) = attempt.until(take_batch).await;
         let requests: Vec<_> = batch.iter().map(|creation| &creation.request).collect();
-        let answers =
-            attempt.api.post(&task_path(attempt.id(), "/children"), &json!({ "children": requests })).await;
+        let answers = attempt
+            .api
+            .post(
+                &task_path(attempt.id(), "/children"),
+                &json!({ "children": requests }),
+            )
+            .await;
         for (creation, answer) in batch.iter().zip(answers.iter().flat_map(items)) {
-            let is_wanted = || attempt.state.lock().outcomes.inboxes.contains_key(&creation.listener);
+            let is_wanted = || {
+                attempt
+                    .state
+                    .lock()
+                    .outcomes
+                    .inboxes
+                    .contains_key(&creation.listener)
+            };
             if let Err(error) = child_of(answer)
                 && is_final_budget_refusal(&error)
                 && is_wanted()
@@ -167,7 +195,10 @@ pub async fn create_children(attempt: &Attempt) -> ! {
             // Its race or try was over before it had a record through which the server could withdraw it.
             let _has_ended = attempt
                 .api
-                .post(&task_path(text(&child["id"]), "/cancel"), &json!({ "reason": UNWANTED }))
+                .post(
+                    &task_path(text(&child["id"]), "/cancel"),
+                    &json!({ "reason": UNWANTED }),
+                )
                 .await;
         }
         attempt.change(|state| state.children.is_sending = false);
@@ -190,7 +221,9 @@ pub async fn ask_budget_again(attempt: &Attempt) -> ! {
 
 /// Keeps [`Children::blocked`] up to date.
 pub async fn watch_children(attempt: &Attempt, consumer: &Consumer) -> ! {
-    attempt.until(|state| state.outcomes.has_listeners().then_some(())).await;
+    attempt
+        .until(|state| state.outcomes.has_listeners().then_some(()))
+        .await;
     sleep(Duration::from_millis(FIRST_WATCH_MS)).await;
     let keeps_slot = |state: &State| {
         let polls = state
@@ -206,9 +239,15 @@ pub async fn watch_children(attempt: &Attempt, consumer: &Consumer) -> ! {
     }
     loop {
         if !attempt.state.lock().awaited_children().is_empty() {
-            match attempt.api.get(&task_path(attempt.id(), "/children/queued")).await {
+            match attempt
+                .api
+                .get(&task_path(attempt.id(), "/children/queued"))
+                .await
+            {
                 Ok(queued) => {
-                    let for_worker = items(&queued["for_worker"]).iter().filter(|_| consumer.needs_slot());
+                    let for_worker = items(&queued["for_worker"])
+                        .iter()
+                        .filter(|_| consumer.needs_slot());
                     let blocked = items(&queued["for_rule"])
                         .iter()
                         .chain(for_worker)
@@ -220,7 +259,9 @@ pub async fn watch_children(attempt: &Attempt, consumer: &Consumer) -> ! {
                     });
                 }
                 // An older server does not have this route.
-                Err(error) if error.code() == Some("route_not_found") => std::future::pending().await,
+                Err(error) if error.code() == Some("route_not_found") => {
+                    std::future::pending().await
+                }
                 Err(_) => {}
             }
         }

@@ -62,7 +62,11 @@ impl Task {
     /// ```
     pub fn defer(&self, capability: &str, input: impl Serialize) -> Defer {
         let input = serde_json::to_value(input)
-            .map_err(|error| Error::fatal(format!("a cleanup's input must be JSON-serializable: {error}")))
+            .map_err(|error| {
+                Error::fatal(format!(
+                    "a cleanup's input must be JSON-serializable: {error}"
+                ))
+            })
             .and_then(|input| checked_depth("a cleanup's input", input));
         Defer {
             task: self.clone(),
@@ -89,15 +93,27 @@ impl Task {
 impl Defer {
     /// Runs the cleanup only if the task fails or is cancelled, for example to undo a booking.
     pub fn if_unsuccessful(self) -> Self {
-        Self { when: "unsuccessful", ..self }
+        Self {
+            when: "unsuccessful",
+            ..self
+        }
     }
 
     pub(crate) fn typed(self) -> Self {
-        Self { is_typed: true, ..self }
+        Self {
+            is_typed: true,
+            ..self
+        }
     }
 
     async fn run(self) -> Result<Cleanup> {
-        let Self { task, capability, input, when, is_typed } = self;
+        let Self {
+            task,
+            capability,
+            input,
+            when,
+            is_typed,
+        } = self;
         let input = match input? {
             typed if is_typed => as_task_input(typed, false),
             Value::String(text) => json!({ "text": text }),
@@ -106,10 +122,15 @@ impl Defer {
         // The input is part of the step's key, because a repeated step may create a second resource that needs its own cleanup.
         let step = Step::new(&format!("defer {capability}")).id(digest(json!([input, when])));
         let request = json!({ "capability": capability, "input": input, "when": when });
-        let deferring = async { Ok(text(&send(&task.0, "/cleanups", request).await?["id"]).to_owned()) };
+        let deferring =
+            async { Ok(text(&send(&task.0, "/cleanups", request).await?["id"]).to_owned()) };
         let id: String = request_step(&task, step, deferring).await?;
         warn_if_withdrawn(&task.0, &capability, &id)?;
-        Ok(Cleanup { task, capability, id })
+        Ok(Cleanup {
+            task,
+            capability,
+            id,
+        })
     }
 }
 
@@ -131,9 +152,22 @@ impl Cleanup {
 
     /// Prevents the cleanup from running. The call is recorded as a step, so a replay does not repeat it.
     pub async fn withdraw(&self) -> Result {
-        let Self { task, capability, id } = self;
-        let withdrawing = async { send(&task.0, "/cleanups/withdraw", json!({ "id": id })).await.map(drop) };
-        request_step(task, Step::new(&format!("withdraw {capability}")).id(id), withdrawing).await
+        let Self {
+            task,
+            capability,
+            id,
+        } = self;
+        let withdrawing = async {
+            send(&task.0, "/cleanups/withdraw", json!({ "id": id }))
+                .await
+                .map(drop)
+        };
+        request_step(
+            task,
+            Step::new(&format!("withdraw {capability}")).id(id),
+            withdrawing,
+        )
+        .await
     }
 }
 
@@ -141,7 +175,13 @@ impl Cleanup {
 fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
     let scope = attempt.scope()?;
     let withdrawal = format!("{scope}/step:withdraw {capability}@{id}#1");
-    let is_withdrawn = attempt.state.lock().replay.records.get(&withdrawal).is_some();
+    let is_withdrawn = attempt
+        .state
+        .lock()
+        .replay
+        .records
+        .get(&withdrawal)
+        .is_some();
     if is_withdrawn && scope != ROOT {
         (attempt.log)(&format!(
             "task {}: the cleanup '{capability}' will not run, because this step already cancelled it with \
@@ -157,6 +197,11 @@ fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
 async fn send(attempt: &Attempt, path: &str, mut request: Value) -> Result<Value> {
     request["attempt"] = attempt.number.into();
     request["step"] = attempt.scope()?.into();
-    let answer = attempt.ending_if_lost(attempt.api.post(&task_path(attempt.id(), path), &request).await)?;
+    let answer = attempt.ending_if_lost(
+        attempt
+            .api
+            .post(&task_path(attempt.id(), path), &request)
+            .await,
+    )?;
     attempt.check_running().map(|()| answer)
 }

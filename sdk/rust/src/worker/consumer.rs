@@ -52,8 +52,15 @@ impl Consumer {
         let mut logged = None;
         loop {
             let mut has_rejoined = false;
-            let on_join = async { self.offer_slots(has_joined).await.map(|()| has_rejoined = true) };
-            let error = self.channel.connect(on_join, &|event, payload| self.on_event(event, payload)).await;
+            let on_join = async {
+                self.offer_slots(has_joined)
+                    .await
+                    .map(|()| has_rejoined = true)
+            };
+            let error = self
+                .channel
+                .connect(on_join, &|event, payload| self.on_event(event, payload))
+                .await;
             if has_rejoined {
                 (self.process.log)("the connection to Muster was lost; reconnecting");
                 (backoff, has_joined, logged) = (Backoff::default(), true, None);
@@ -77,7 +84,12 @@ impl Consumer {
             self.update_offer().await?;
             if *is_blocked.borrow() {
                 // These tasks arrived before the blockage was noticed. Releasing them uses none of their tries.
-                for attempt in self.attempts.borrow().iter().filter(|held| !held.begun.is_cancelled()) {
+                for attempt in self
+                    .attempts
+                    .borrow()
+                    .iter()
+                    .filter(|held| !held.begun.is_cancelled())
+                {
                     attempt.stop(StopReason::Lost);
                 }
             }
@@ -115,7 +127,10 @@ impl Consumer {
     }
 
     pub fn release_all(&self) {
-        self.attempts.borrow().iter().for_each(|attempt| attempt.stop(StopReason::Shutdown));
+        self.attempts
+            .borrow()
+            .iter()
+            .for_each(|attempt| attempt.stop(StopReason::Shutdown));
     }
 
     pub fn needs_slot(&self) -> bool {
@@ -124,8 +139,15 @@ impl Consumer {
 
     /// The payload of `work.ready` for the worker's current state.
     fn offer(&self) -> Value {
-        let HandlerOptions { version, continues, is_raw, sticky, .. } = &self.options;
-        let mut offer = json!({ "slots": 0, "capabilities": [self.capability], "name": self.process.name });
+        let HandlerOptions {
+            version,
+            continues,
+            is_raw,
+            sticky,
+            ..
+        } = &self.options;
+        let mut offer =
+            json!({ "slots": 0, "capabilities": [self.capability], "name": self.process.name });
         if self.process.takes_tasks() {
             offer["slots"] = self.slots.into();
             offer["sticky_ms"] = sticky.map(milliseconds).into();
@@ -141,7 +163,11 @@ impl Consumer {
         let mut backoff = Backoff::default();
         loop {
             self.channel.ready().await;
-            match self.channel.push_once("work.ready", &self.offer().to_string()).await {
+            match self
+                .channel
+                .push_once("work.ready", &self.offer().to_string())
+                .await
+            {
                 Err(error) if error.is_retryable() => backoff.pause(&error).await,
                 reply => return reply.map(drop),
             }
@@ -172,8 +198,14 @@ impl Consumer {
         }
         let held = self.attempts.borrow().clone();
         let mut ready = self.offer();
-        ready["holding"] = held.iter().map(|attempt| attempt.with_claim(json!({}))).collect();
-        let reply = self.channel.push_once("work.ready", &ready.to_string()).await?;
+        ready["holding"] = held
+            .iter()
+            .map(|attempt| attempt.with_claim(json!({})))
+            .collect();
+        let reply = self
+            .channel
+            .push_once("work.ready", &ready.to_string())
+            .await?;
         for attempt in held {
             attempt.change(|state| {
                 state.outcomes.message_news += 1;
@@ -181,7 +213,9 @@ impl Consumer {
                 state.outcomes.refresh_soon();
             });
             if items(&reply["lost"]).contains(&attempt.task["id"]) {
-                attempt.lose(StopReason::of_revocation(text(&reply["reasons"][attempt.id()])));
+                attempt.lose(StopReason::of_revocation(text(
+                    &reply["reasons"][attempt.id()],
+                )));
             }
         }
         Ok(())
@@ -195,34 +229,49 @@ impl Consumer {
                 self.revoke(&task["id"], number, StopReason::Lost);
                 self.start(payload);
             }
-            "task.revoked" => {
-                self.revoke(&payload["task_id"], number, StopReason::of_revocation(text(&payload["reason"])))
-            }
+            "task.revoked" => self.revoke(
+                &payload["task_id"],
+                number,
+                StopReason::of_revocation(text(&payload["reason"])),
+            ),
             "task.answered" => self.announce(&payload["task_id"], |state| {
-                state.answered(text(&payload["question"]), payload["answer"].clone(), &payload["answered_at"])
+                state.answered(
+                    text(&payload["question"]),
+                    payload["answer"].clone(),
+                    &payload["answered_at"],
+                )
             }),
-            "task.event" => {
-                self.announce(&payload["task_id"], |state| state.note_events(payload["name"].as_str()))
-            }
+            "task.event" => self.announce(&payload["task_id"], |state| {
+                state.note_events(payload["name"].as_str())
+            }),
             "task.completed" | "task.failed" | "task.cancelled" => {
                 self.announce(&task["parent_task_id"], |state| state.child_ended(task));
             }
-            "new_message" => {
-                self.announce(&payload["payload"]["task_id"], |state| state.outcomes.message_news += 1)
-            }
+            "new_message" => self.announce(&payload["payload"]["task_id"], |state| {
+                state.outcomes.message_news += 1
+            }),
             _ => {}
         }
     }
 
     fn revoke(&self, task: &Value, number: u64, reason: StopReason) {
-        for attempt in self.attempts.borrow().iter().filter(|held| task == held.id() && held.number <= number)
+        for attempt in self
+            .attempts
+            .borrow()
+            .iter()
+            .filter(|held| task == held.id() && held.number <= number)
         {
             attempt.lose(reason);
         }
     }
 
     fn announce(&self, task: &Value, news: impl Fn(&mut State)) {
-        for attempt in self.attempts.borrow().iter().filter(|held| task == held.id()) {
+        for attempt in self
+            .attempts
+            .borrow()
+            .iter()
+            .filter(|held| task == held.id())
+        {
             attempt.change(&news);
         }
     }
@@ -237,21 +286,31 @@ impl Consumer {
         if !self.process.takes_tasks() {
             attempt.stop(StopReason::Shutdown);
         }
-        self.attempts.send_modify(|attempts| attempts.push(attempt.clone()));
+        self.attempts
+            .send_modify(|attempts| attempts.push(attempt.clone()));
         let (result, handler) = oneshot::channel();
-        self.process.handlers.spawn(self.clone().run_handler(attempt.clone(), claim, result));
+        self.process
+            .handlers
+            .spawn(self.clone().run_handler(attempt.clone(), claim, result));
         let consumer = self.clone();
         tokio::spawn(async move {
-            let supervisor = Supervisor { attempt: &attempt, consumer: &consumer };
-            if let Some(Err(error)) =
-                attempt.lost.run_until_cancelled(Box::pin(supervisor.run(handler))).await
+            let supervisor = Supervisor {
+                attempt: &attempt,
+                consumer: &consumer,
+            };
+            if let Some(Err(error)) = attempt
+                .lost
+                .run_until_cancelled(Box::pin(supervisor.run(handler)))
+                .await
             {
                 (attempt.log)(&format!(
                     "task {}: cannot tell the server that the attempt has ended: {error}",
                     attempt.id()
                 ));
             }
-            consumer.attempts.send_modify(|attempts| attempts.retain(|held| !Arc::ptr_eq(held, &attempt)));
+            consumer
+                .attempts
+                .send_modify(|attempts| attempts.retain(|held| !Arc::ptr_eq(held, &attempt)));
         });
     }
 
@@ -287,8 +346,11 @@ impl Consumer {
         if self.process.middleware.is_empty() {
             return (self.handler)(task).await;
         }
-        let call =
-            Invocation { kind: InvocationKind::Handler, name: self.capability.clone(), task: task.clone() };
+        let call = Invocation {
+            kind: InvocationKind::Handler,
+            name: self.capability.clone(),
+            task: task.clone(),
+        };
         let handler = self.handler.clone();
         middleware::wrap(&call, Box::pin(contain(async move { handler(task).await }))).await
     }
@@ -297,11 +359,16 @@ impl Consumer {
 async fn call_handler(consumer: Arc<Consumer>, task: Task, claim: Value) -> Result<Value> {
     task.0.begun.cancel();
     if let Some(why) = task.0.task["unreadable"].as_str() {
-        return Err(Error::fatal(format!("the task's input cannot be read: {why}")));
+        return Err(Error::fatal(format!(
+            "the task's input cannot be read: {why}"
+        )));
     }
     let attempt = task.0.clone();
     if let Err(error) = attempt.load(claim).await {
-        (attempt.log)(&format!("task {}: cannot read the step records: {error}", attempt.id()));
+        (attempt.log)(&format!(
+            "task {}: cannot read the step records: {error}",
+            attempt.id()
+        ));
         attempt.stop(StopReason::Lost);
         return Ok(Value::Null);
     }

@@ -66,16 +66,38 @@ pub struct Backoff {
 
 impl Clock {
     fn starting(position: Position, runs_from: u64) -> Self {
-        Self { position, runs_from, origin: position.time, since: runs_from, ..Self::default() }
+        Self {
+            position,
+            runs_from,
+            origin: position.time,
+            since: runs_from,
+            ..Self::default()
+        }
     }
 
     fn at(time: u64, runs_from: u64) -> Self {
-        Self::starting(Position { time, stored: time, number: 0 }, runs_from)
+        Self::starting(
+            Position {
+                time,
+                stored: time,
+                number: 0,
+            },
+            runs_from,
+        )
     }
 
     fn read(&self, now: u64) -> Position {
-        let Some(elapsed) = now.checked_sub(self.runs_from) else { return self.position };
-        Position { time: if self.jumps { now } else { self.position.time + elapsed }, ..self.position }
+        let Some(elapsed) = now.checked_sub(self.runs_from) else {
+            return self.position;
+        };
+        Position {
+            time: if self.jumps {
+                now
+            } else {
+                self.position.time + elapsed
+            },
+            ..self.position
+        }
     }
 }
 
@@ -103,14 +125,24 @@ pub struct Contender {
 impl Contender {
     /// For the end of its wait.
     pub fn position_of(&self, stored: u64, number: u64) -> Position {
-        Position { time: stored.max(self.began), stored, number }
+        Position {
+            time: stored.max(self.began),
+            stored,
+            number,
+        }
     }
 
     /// For the start of a step or the end of a branch.
     pub fn position(&self, now: u64) -> Position {
-        let Clock { jumps, outside_end, runs_from, .. } = self.clock;
+        let Clock {
+            jumps,
+            outside_end,
+            runs_from,
+            ..
+        } = self.clock;
         let jumped = Clock::at(outside_end.filter(|_| now < runs_from).unwrap_or(now), now);
-        self.end.unwrap_or_else(|| if jumps { jumped } else { self.clock }.read(now))
+        self.end
+            .unwrap_or_else(|| if jumps { jumped } else { self.clock }.read(now))
     }
 
     /// Begins to wait for its rivals. A timer gives the real time at which it was set.
@@ -126,7 +158,11 @@ impl Contender {
     /// A timer that directly follows a wait counts from the end of that wait, however late the worker is.
     pub fn timer_start(&self, now: u64) -> u64 {
         let reached = self.clock.read(now).time;
-        if self.clock.follows_wait && now > reached + PAUSE_MS { reached } else { now }
+        if self.clock.follows_wait && now > reached + PAUSE_MS {
+            reached
+        } else {
+            now
+        }
     }
 
     /// Whether its code, which has run since that real time, may use up its lag before a rival goes on.
@@ -146,10 +182,19 @@ impl Contender {
     ///
     /// `has_news` is given while it waits, and tells whether that wait may be over. `is_replaying` says that it may yet
     /// reach operations which ended long ago.
-    pub fn delay_ms(&self, held: &Self, now: u64, has_news: Option<bool>, is_replaying: bool) -> u64 {
+    pub fn delay_ms(
+        &self,
+        held: &Self,
+        now: u64,
+        has_news: Option<bool>,
+        is_replaying: bool,
+    ) -> u64 {
         let until_it_changes = |holds: bool| if holds { u64::MAX } else { 0 };
         let Some(end) = held.end else { return 0 };
-        if let Some(own) = self.end.filter(|_| !(self.is_committing && self.kind == Kind::Step)) {
+        if let Some(own) = self
+            .end
+            .filter(|_| !(self.is_committing && self.kind == Kind::Step))
+        {
             return until_it_changes(own < end);
         }
         if let Some(until) = self.backoff_holds_until(held).filter(|until| *until > now) {
@@ -158,12 +203,25 @@ impl Contender {
         if self.is_wait || has_news.is_some() {
             return until_it_changes(has_news != Some(false) && self.began <= end.time);
         }
-        let Clock { position, runs_from, jumps, since, .. } = self.clock;
+        let Clock {
+            position,
+            runs_from,
+            jumps,
+            since,
+            ..
+        } = self.clock;
         if self.clock.read(now) >= end || !(is_replaying || self.lag_counts(held, since)) {
             return 0;
         }
-        let left_ms = if jumps { 0 } else { end.time.saturating_sub(position.time) };
-        runs_from.saturating_add(left_ms).saturating_add(1).saturating_sub(now)
+        let left_ms = if jumps {
+            0
+        } else {
+            end.time.saturating_sub(position.time)
+        };
+        runs_from
+            .saturating_add(left_ms)
+            .saturating_add(1)
+            .saturating_sub(now)
     }
 
     /// Takes the end of an operation that an earlier attempt has finished. It precedes all that ties with it.
@@ -172,7 +230,8 @@ impl Contender {
             time: record.state.at.or(record.ended_ms).unwrap_or(self.began),
             ..Position::default()
         };
-        (self.end, self.clock, self.is_restored) = (Some(position), Clock::starting(position, 0), true);
+        (self.end, self.clock, self.is_restored) =
+            (Some(position), Clock::starting(position, 0), true);
         // A retry may repeat the timer after an inherited wait, and that timer starts anew.
         self.is_wait &= record.attempt > 0;
     }
@@ -220,7 +279,10 @@ impl Contenders {
             Some(Clock { position, .. })
                 if kind == Kind::Branch && is_empty && records.get(parent).is_some() =>
             {
-                Clock { jumps: true, ..Clock::starting(position, now + START_MS) }
+                Clock {
+                    jumps: true,
+                    ..Clock::starting(position, now + START_MS)
+                }
             }
             // The step was cut short, and the time since then counts against its branch.
             Some(_)
@@ -240,13 +302,26 @@ impl Contenders {
             parent.to_owned()
         });
         let reached = clock.read(now).time;
-        let began = if reached > clock.position.time + START_MS { reached } else { clock.position.time };
-        let mut contender =
-            Contender { kind, clock, parent, is_wait: !has_function(kind), began, ..Contender::default() };
+        let began = if reached > clock.position.time + START_MS {
+            reached
+        } else {
+            clock.position.time
+        };
+        let mut contender = Contender {
+            kind,
+            clock,
+            parent,
+            is_wait: !has_function(kind),
+            began,
+            ..Contender::default()
+        };
         let is_over = |record: &&Record| {
             record.status.is_finished() || (kind, record.status) == (Kind::Call, Status::Failed)
         };
-        if let Some(record) = record.filter(is_over).filter(|_| contender.parent.is_some()) {
+        if let Some(record) = record
+            .filter(is_over)
+            .filter(|_| contender.parent.is_some())
+        {
             contender.restore(record);
         }
         self.0.insert(key.to_owned(), contender);
@@ -255,8 +330,9 @@ impl Contenders {
     /// The innermost open operations of the other branches, in every race around an operation.
     pub fn rivals<'a>(&'a self, mut key: &'a str) -> Vec<(&'a str, &'a Contender)> {
         let (mut open, mut rivals): (Vec<&String>, _) = (Vec::new(), Vec::new());
-        while let Some((parent, outer)) =
-            self.get(key).and_then(|own| self.0.get_key_value(own.parent.as_ref()?))
+        while let Some((parent, outer)) = self
+            .get(key)
+            .and_then(|own| self.0.get_key_value(own.parent.as_ref()?))
         {
             if outer.kind == Kind::Race {
                 open.extend(outer.inner.iter().filter(|branch| *branch != key));
@@ -276,16 +352,22 @@ impl Contenders {
     /// Whether an operation is held back at least until a rival's backoff ends, so that its task may be parked.
     pub fn awaits_backoff(&self, key: &str) -> bool {
         // Parking would repeat a branch's own code, and would fail the task if a question has expired.
-        let may_park =
-            |held: &&Contender| held.is_held && matches!(held.kind, Kind::Sleep | Kind::Event | Kind::Call);
+        let may_park = |held: &&Contender| {
+            held.is_held && matches!(held.kind, Kind::Sleep | Kind::Event | Kind::Call)
+        };
         self.get(key).filter(may_park).is_some_and(|held| {
-            self.rivals(key).iter().any(|(_, rival)| rival.backoff_holds_until(held).is_some())
+            self.rivals(key)
+                .iter()
+                .any(|(_, rival)| rival.backoff_holds_until(held).is_some())
         })
     }
 
     /// A branch without operations that goes on right after a wait outside the race is taken to have awaited it.
     pub fn note_outside_end(&mut self, stored: u64, now: u64) {
-        for Contender { kind, clock, inner, .. } in self.0.values_mut() {
+        for Contender {
+            kind, clock, inner, ..
+        } in self.0.values_mut()
+        {
             if *kind == Kind::Branch && clock.jumps && inner.is_empty() {
                 (clock.outside_end, clock.runs_from) =
                     (Some(stored.max(clock.position.time)), now + START_MS);
@@ -295,38 +377,67 @@ impl Contenders {
 
     /// Notes that an operation ends, and returns the time on its clock for its record.
     pub fn finish(&mut self, key: &str, now: u64) -> Option<u64> {
-        let contender = self.get_mut(key).filter(|contender| contender.parent.is_some())?;
-        let Clock { follows_wait, jumps, .. } = contender.clock;
-        contender.is_committing =
-            has_function(contender.kind) && (contender.kind == Kind::Step || !(follows_wait || jumps));
+        let contender = self
+            .get_mut(key)
+            .filter(|contender| contender.parent.is_some())?;
+        let Clock {
+            follows_wait,
+            jumps,
+            ..
+        } = contender.clock;
+        contender.is_committing = has_function(contender.kind)
+            && (contender.kind == Kind::Step || !(follows_wait || jumps));
         Some(contender.end.insert(contender.position(now)).time)
     }
 
     /// Lets an operation's clock run on from its end.
     pub fn resume(&mut self, key: &str, now: u64, has_waited: bool) {
-        let Some(end) = self.get(key).and_then(|contender| contender.end) else { return };
-        let ties = |(_, rival): &(&str, &Contender)| rival.end.is_some_and(|other| other.time == end.time);
+        let Some(end) = self.get(key).and_then(|contender| contender.end) else {
+            return;
+        };
+        let ties =
+            |(_, rival): &(&str, &Contender)| rival.end.is_some_and(|other| other.time == end.time);
         let is_tied = has_waited && end.stored < end.time && self.rivals(key).iter().any(ties);
-        let Some(contender) = self.get_mut(key) else { return };
+        let Some(contender) = self.get_mut(key) else {
+            return;
+        };
         let clock = contender.clock;
         contender.end = None;
         let restarted = |pause_ms: u64| Clock {
             timer_set_at: clock.timer_set_at,
             ..Clock::starting(end, now + pause_ms)
         };
-        let pause_ms = if contender.kind == Kind::Step { 0 } else { PAUSE_MS };
+        let pause_ms = if contender.kind == Kind::Step {
+            0
+        } else {
+            PAUSE_MS
+        };
         contender.clock = if !has_waited && (clock.jumps || contender.is_restored) {
-            Clock { follows_wait: clock.follows_wait, ..restarted(pause_ms) }
+            Clock {
+                follows_wait: clock.follows_wait,
+                ..restarted(pause_ms)
+            }
         } else if contender.is_committing {
-            Clock { position: clock.read(now), runs_from: now.max(clock.runs_from), ..clock }
+            Clock {
+                position: clock.read(now),
+                runs_from: now.max(clock.runs_from),
+                ..clock
+            }
         } else if !has_waited {
-            Clock { position: end, runs_from: (now + pause_ms).max(clock.runs_from), ..clock }
+            Clock {
+                position: end,
+                runs_from: (now + pause_ms).max(clock.runs_from),
+                ..clock
+            }
         } else if !contender.is_wait {
             // A pause after each backoff would slow the clock of a step that polls.
             restarted(0)
         } else if clock.has_waited && end.stored <= clock.position.time {
             // Without this, a branch that works through a backlog of events would stop its clock.
-            Clock { follows_wait: true, ..clock }
+            Clock {
+                follows_wait: true,
+                ..clock
+            }
         } else {
             Clock {
                 has_waited: true,
@@ -338,12 +449,28 @@ impl Contenders {
 
     /// Removes an operation, and hands its clock to the one around it unless it was cut short.
     pub fn leave(&mut self, key: &str, now: u64) {
-        let Some(&Contender { end, is_held, is_wait, .. }) = self.get(key) else { return };
-        self.resume(key, now, is_wait);
-        let Some(Contender { parent: Some(parent), mut clock, kind, .. }) = self.0.remove(key) else {
+        let Some(&Contender {
+            end,
+            is_held,
+            is_wait,
+            ..
+        }) = self.get(key)
+        else {
             return;
         };
-        let Some(outer) = self.get_mut(&parent) else { return };
+        self.resume(key, now, is_wait);
+        let Some(Contender {
+            parent: Some(parent),
+            mut clock,
+            kind,
+            ..
+        }) = self.0.remove(key)
+        else {
+            return;
+        };
+        let Some(outer) = self.get_mut(&parent) else {
+            return;
+        };
         outer.inner.remove(key);
         if end.is_none() || is_held {
             return;

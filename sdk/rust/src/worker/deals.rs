@@ -48,19 +48,30 @@ impl Task {
     /// The worker must have a [signing key](super::Worker::signing_key). To hire the agent, pass the deal to
     /// [`Self::call_to`].
     pub fn negotiate(&self, agent: impl Into<Target>, offer: &str) -> Negotiate {
-        Negotiate { task: self.clone(), seller: agent.into(), offer: offer.to_owned(), limit: None }
+        Negotiate {
+            task: self.clone(),
+            seller: agent.into(),
+            offer: offer.to_owned(),
+            limit: None,
+        }
     }
 }
 
 impl Negotiate {
     /// Sets the highest price to agree to. The default is the first offer.
     pub fn limit(self, amount: &str) -> Self {
-        Self { limit: Some(amount.to_owned()), ..self }
+        Self {
+            limit: Some(amount.to_owned()),
+            ..self
+        }
     }
 
     /// The capability that the deal covers. The default is the capability that you passed to `discover`.
     pub fn capability(self, capability: &str) -> Self {
-        Self { seller: self.seller.capability(capability), ..self }
+        Self {
+            seller: self.seller.capability(capability),
+            ..self
+        }
     }
 
     async fn run(self) -> Result<Deal> {
@@ -68,7 +79,9 @@ impl Negotiate {
         let offer = Amount::parse("the offer", &self.offer)?;
         let limit = Amount::parse("the limit", self.limit.as_ref().unwrap_or(&self.offer))?;
         if offer > limit {
-            return Err(invalid_amount(format!("the offer of {offer} is above the limit of {limit}")));
+            return Err(invalid_amount(format!(
+                "the offer of {offer} is above the limit of {limit}"
+            )));
         }
         let opening = || Step::new(&format!("negotiate with {}", seller.name));
         let open = |step| request_step(task, step, self.open(offer, limit));
@@ -93,7 +106,11 @@ impl Negotiate {
     }
 
     fn no_deal(&self, why: &str) -> Error {
-        Error::coded("NoDeal", format!("there is no deal with {}: {why}", self.seller.name)).into_fatal()
+        Error::coded(
+            "NoDeal",
+            format!("there is no deal with {}: {why}", self.seller.name),
+        )
+        .into_fatal()
     }
 
     async fn open(&self, offer: Amount, limit: Amount) -> Result<Progress> {
@@ -104,7 +121,10 @@ impl Negotiate {
         for hyphen in [8, 13, 18, 23] {
             id.insert(hyphen, '-');
         }
-        let terms = seller.capability.as_ref().map_or(json!({}), |name| json!({ "capability": name }));
+        let terms = seller
+            .capability
+            .as_ref()
+            .map_or(json!({}), |name| json!({ "capability": name }));
         let opening = async {
             let request = json!({
                 "to_agent_id": agent_id(api, &seller.name).await?,
@@ -121,7 +141,11 @@ impl Negotiate {
                 // The step fails, so that a retry looks for the agent again.
                 Err(self.no_deal("the agent was not found"))
             }
-            opened => Ok(Self::progress_of(serde_json::from_value(opened?)?, limit, task.id())),
+            opened => Ok(Self::progress_of(
+                serde_json::from_value(opened?)?,
+                limit,
+                task.id(),
+            )),
         }
     }
 
@@ -129,7 +153,9 @@ impl Negotiate {
         let attempt = &self.task.0;
         let mut current = Negotiation::read(attempt, id).await?;
         if let Some(negotiation) = &current
-            && negotiation.answer(attempt, |position| position.buyer_move(limit)).await?
+            && negotiation
+                .answer(attempt, |position| position.buyer_move(limit))
+                .await?
         {
             current = Negotiation::read(attempt, id).await?;
         }
@@ -145,20 +171,39 @@ impl Negotiate {
 
     fn progress_of(negotiation: Negotiation, limit: Amount, opener: &str) -> Progress {
         let price = negotiation.position().map(|position| position.price());
-        let Negotiation { id, status, provider_agent_id, ended_by, reason, .. } = negotiation;
+        let Negotiation {
+            id,
+            status,
+            provider_agent_id,
+            ended_by,
+            reason,
+            ..
+        } = negotiation;
         let is_ended_by_buyer = ended_by == Some(negotiation.client_agent_id);
         match (negotiation.agreement_id.zip(price), reason) {
-            (Some((_, price)), _) if price > limit => {
-                Progress::NoDeal(format!("the agreed price of {price} is above the limit that you set"))
-            }
+            (Some((_, price)), _) if price > limit => Progress::NoDeal(format!(
+                "the agreed price of {price} is above the limit that you set"
+            )),
             (Some((agreement_id, price)), _) => {
                 let capability = negotiation.terms["capability"].as_str().map(str::to_owned);
-                Progress::Deal(Deal { agreement_id, provider_agent_id, capability, amount: price.into() })
+                Progress::Deal(Deal {
+                    agreement_id,
+                    provider_agent_id,
+                    capability,
+                    amount: price.into(),
+                })
             }
-            _ if status == "open" => Progress::Open { id, opener: opener.to_owned() },
+            _ if status == "open" => Progress::Open {
+                id,
+                opener: opener.to_owned(),
+            },
             _ if status == "expired" => Progress::Withdrawn(id),
-            (_, Some(reason)) if is_ended_by_buyer && reason == TASK_ENDED => Progress::Withdrawn(id),
-            (_, reason) => Progress::NoDeal(reason.unwrap_or_else(|| format!("the negotiation is {status}"))),
+            (_, Some(reason)) if is_ended_by_buyer && reason == TASK_ENDED => {
+                Progress::Withdrawn(id)
+            }
+            (_, reason) => {
+                Progress::NoDeal(reason.unwrap_or_else(|| format!("the negotiation is {status}")))
+            }
         }
     }
 }

@@ -14,7 +14,8 @@ pub fn invalid(message: String) -> Error {
 
 fn parsed<T>(name: &str, expected: &str, parse: fn(&str) -> Option<T>) -> Result<Option<T>> {
     let read = |value: String| {
-        parse(bare(&value)).ok_or_else(|| invalid(format!("{name} must be {expected}, but it is {value:?}.")))
+        parse(bare(&value))
+            .ok_or_else(|| invalid(format!("{name} must be {expected}, but it is {value:?}.")))
     };
     setting(name).map(read).transpose()
 }
@@ -29,7 +30,9 @@ pub fn probe_port(own: Option<u16>) -> Result<Option<u16>> {
     if own.is_some() {
         Ok(own)
     } else {
-        parsed("MUSTER_PROBE_PORT", "a port number", |port| port.parse().ok())
+        parsed("MUSTER_PROBE_PORT", "a port number", |port| {
+            port.parse().ok()
+        })
     }
 }
 
@@ -47,7 +50,10 @@ pub fn worker_name(own: Option<String>) -> Result<String> {
 
 #[cfg(unix)]
 fn hostname() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
+    rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned()
 }
 
 #[cfg(not(unix))]

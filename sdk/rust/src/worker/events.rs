@@ -48,7 +48,9 @@ impl Event {
     fn of(stored: &Value, is_older: bool) -> Result<Self> {
         let raw = match stored["text"].as_str() {
             Some(body) => body.as_bytes().to_vec(),
-            None => STANDARD.decode(text(&stored["base64"])).map_err(Error::fatal)?,
+            None => STANDARD
+                .decode(text(&stored["base64"]))
+                .map_err(Error::fatal)?,
         };
         let media_type = stored["headers"]["content-type"].as_str();
         let body: Value = if is_older {
@@ -60,7 +62,11 @@ impl Event {
             name: text(&stored["name"]).to_owned(),
             body,
             headers: BTreeMap::deserialize(&stored["headers"]).unwrap_or_default(),
-            query: if is_older { String::new() } else { text(&stored["query"]).to_owned() },
+            query: if is_older {
+                String::new()
+            } else {
+                text(&stored["query"]).to_owned()
+            },
             raw,
         })
     }
@@ -78,7 +84,10 @@ impl Receive {
     /// Fails with the code `TimedOut` if no event arrives in this time. If the handler returns that error, the task
     /// fails and is listed as a dead letter.
     pub fn timeout(self, timeout: Duration) -> Self {
-        Self { timeout: Some(timeout), ..self }
+        Self {
+            timeout: Some(timeout),
+            ..self
+        }
     }
 
     /// Like [`Self::timeout`], but returns `None` when the timeout expires.
@@ -87,10 +96,19 @@ impl Receive {
     }
 
     async fn run(self, has_default: bool) -> Result<Option<Event>> {
-        let Self { attempt, name, timeout } = self;
+        let Self {
+            attempt,
+            name,
+            timeout,
+        } = self;
         let identity = Identity::new(Kind::Event, format!("event:{name}"), &name, None);
         let operation = Operation::begin(&attempt, identity).await?;
-        let mut receiver = Receiver { attempt, name, key: operation.key.clone(), held: None };
+        let mut receiver = Receiver {
+            attempt,
+            name,
+            key: operation.key.clone(),
+            held: None,
+        };
         let outcome = if operation.is_finished() {
             let stored = replayed(&operation).await;
             stored.map(|stored| receiver.held = Some(stored).filter(Value::is_object))
@@ -98,8 +116,19 @@ impl Receive {
             receiver.receive(&operation, timeout, has_default).await
         };
         operation.end(outcome).await?;
-        let is_older = receiver.attempt.state.lock().replay.records.older_keys.contains(&receiver.key);
-        receiver.held.take().map(|stored| Event::of(&stored, is_older)).transpose()
+        let is_older = receiver
+            .attempt
+            .state
+            .lock()
+            .replay
+            .records
+            .older_keys
+            .contains(&receiver.key);
+        receiver
+            .held
+            .take()
+            .map(|stored| Event::of(&stored, is_older))
+            .transpose()
     }
 }
 
@@ -134,27 +163,50 @@ impl Receiver {
         has_default: bool,
     ) -> Result {
         let attempt = &operation.attempt;
-        let (ms, is_resumed) = (timeout.map(milliseconds), operation.earlier == Some(Status::Waiting));
+        let (ms, is_resumed) = (
+            timeout.map(milliseconds),
+            operation.earlier == Some(Status::Waiting),
+        );
         let until = if is_resumed {
-            operation.read(|record| record.state.until).filter(|until| *until > 0)
+            operation
+                .read(|record| record.state.until)
+                .filter(|until| *until > 0)
         } else {
             ms.map(|ms| timer_start(attempt, &self.key).saturating_add(ms))
         };
         attempt.change(|state| {
             let inbox = state.events.of(&self.name);
             inbox.receivers.push(self.key.clone());
-            inbox.timeouts.extend(until.map(|until| (self.key.clone(), until)));
+            inbox
+                .timeouts
+                .extend(until.map(|until| (self.key.clone(), until)));
         });
         if is_resumed {
             make_time_again(operation).await?;
         } else {
             make_time(attempt, ms.unwrap_or(0)).await?;
-            operation.commit_wait(None, |record| record.state.until = until.unwrap_or(0)).await?;
+            operation
+                .commit_wait(None, |record| record.state.until = until.unwrap_or(0))
+                .await?;
         }
         self.await_event(operation, until).await?;
-        let taking = |event: &Value| Next::Outcome { stored: ms_of(&event["at"]), number: number_of(event) };
-        let next = attempt.state.lock().events.of(&self.name).timely_event_for(&self.key).map(taking);
-        order(attempt, &self.key, next.unwrap_or(Next::Timer(until.unwrap_or(0)))).await?;
+        let taking = |event: &Value| Next::Outcome {
+            stored: ms_of(&event["at"]),
+            number: number_of(event),
+        };
+        let next = attempt
+            .state
+            .lock()
+            .events
+            .of(&self.name)
+            .timely_event_for(&self.key)
+            .map(taking);
+        order(
+            attempt,
+            &self.key,
+            next.unwrap_or(Next::Timer(until.unwrap_or(0))),
+        )
+        .await?;
         self.held = attempt.state.lock().events.of(&self.name).take(&self.key);
         match self.held.clone() {
             Some(event) => {
@@ -168,7 +220,11 @@ impl Receiver {
             None => {
                 let error = timed_out(&self.name);
                 // Another try would only wait as long again.
-                attempt.state.lock().replay.record_failure(&self.key, &error, true);
+                attempt
+                    .state
+                    .lock()
+                    .replay
+                    .record_failure(&self.key, &error, true);
                 // Stored before the handler acts on it, or a replay could get the event instead.
                 operation.save().await?;
                 Err(error)
@@ -178,10 +234,13 @@ impl Receiver {
 
     /// Returns once the server has an event for the operation, timely or not, or its time is over.
     async fn await_event(&self, operation: &Operation, until: Option<u64>) -> Result {
-        let Self { attempt, name, key, .. } = self;
+        let Self {
+            attempt, name, key, ..
+        } = self;
         loop {
-            let left = until
-                .map_or(Duration::MAX, |until| Duration::from_millis(until.saturating_sub(attempt.now_ms())));
+            let left = until.map_or(Duration::MAX, |until| {
+                Duration::from_millis(until.saturating_sub(attempt.now_ms()))
+            });
             if left.is_zero() {
                 // An event that was stored in time wins, even if its announcement is still on its way.
                 attempt.state.lock().events.of(name).news += 1;
@@ -196,32 +255,52 @@ impl Receiver {
                 (is_due || state.events.has_news(name, key)).then_some(())
             };
             let news = async {
-                tokio::time::timeout(left, attempt.until_woken(key, has_news)).await.unwrap_or(Ok(()))
+                tokio::time::timeout(left, attempt.until_woken(key, has_news))
+                    .await
+                    .unwrap_or(Ok(()))
             };
-            operation.wait(Wait::Event { name: name.clone(), until }, news).await?;
+            operation
+                .wait(
+                    Wait::Event {
+                        name: name.clone(),
+                        until,
+                    },
+                    news,
+                )
+                .await?;
         }
     }
 
     /// Reads until the operation has its event, or the server has no more.
     async fn read(&self) -> Result {
-        let Self { attempt, name, key, .. } = self;
+        let Self {
+            attempt, name, key, ..
+        } = self;
         loop {
             let next = attempt.change(|state| {
                 let inbox = state.events.of(name);
-                (!inbox.is_current() && !inbox.has_event_for(key)).then_some((inbox.read_to, inbox.news))
+                (!inbox.is_current() && !inbox.has_event_for(key))
+                    .then_some((inbox.read_to, inbox.news))
             });
-            let Some((after, news)) = next else { return Ok(()) };
+            let Some((after, news)) = next else {
+                return Ok(());
+            };
             let path = task_path(
                 attempt.id(),
                 &format!("/events?untaken=true&after={after}&name={}", escaped(name)),
             );
-            let events = attempt.unless_ended(attempt.api.get(&path)).await?.map_err(fatal_if_final)?;
+            let events = attempt
+                .unless_ended(attempt.api.get(&path))
+                .await?
+                .map_err(fatal_if_final)?;
             attempt.change(|state| {
                 let inbox = state.events.of(name);
                 if items(&events).is_empty() {
                     inbox.current_at = inbox.current_at.max(Some(news));
                 }
-                items(&events).iter().for_each(|event| inbox.add_read(event.clone()));
+                items(&events)
+                    .iter()
+                    .for_each(|event| inbox.add_read(event.clone()));
                 state.wake_receivers(name);
             });
         }
@@ -230,7 +309,12 @@ impl Receiver {
 
 impl Drop for Receiver {
     fn drop(&mut self) {
-        let Self { attempt, name, key, held } = self;
+        let Self {
+            attempt,
+            name,
+            key,
+            held,
+        } = self;
         // A parked or stopped handler gets its event in the replay.
         if attempt.check_running().is_err() {
             return;
@@ -248,12 +332,19 @@ impl Drop for Receiver {
 
 /// Another try would be refused too.
 fn fatal_if_final(error: Error) -> Error {
-    if matches!(error.code(), Some("invalid_payload" | "limit_reached")) { error.into_fatal() } else { error }
+    if matches!(error.code(), Some("invalid_payload" | "limit_reached")) {
+        error.into_fatal()
+    } else {
+        error
+    }
 }
 
 /// It is a step, since another worker may reach the server at another address.
 pub(super) async fn url(attempt: &Arc<Attempt>, name: &str) -> Result<String> {
-    let (path, request) = (task_path(attempt.id(), "/callbacks"), json!({ "name": name }));
+    let (path, request) = (
+        task_path(attempt.id(), "/callbacks"),
+        json!({ "name": name }),
+    );
     let ask = || {
         Some(async {
             let answer = attempt.ending_if_lost(attempt.api.post(&path, &request).await);
@@ -261,5 +352,8 @@ pub(super) async fn url(attempt: &Arc<Attempt>, name: &str) -> Result<String> {
             Ok(text(&answer.map_err(fatal_if_final)?["url"]).to_owned())
         })
     };
-    Step::new(&format!("url of {name}")).id("url").run(attempt, ask).await
+    Step::new(&format!("url of {name}"))
+        .id("url")
+        .run(attempt, ask)
+        .await
 }

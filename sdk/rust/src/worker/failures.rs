@@ -26,12 +26,17 @@ pub struct Failures {
 }
 
 fn is_inside(key: &str, outer: &str) -> bool {
-    key.strip_prefix(outer).is_some_and(|rest| rest.starts_with('/'))
+    key.strip_prefix(outer)
+        .is_some_and(|rest| rest.starts_with('/'))
 }
 
 /// The namesakes of a failed operation are its peers in a loop, and undo nothing.
 fn peer_of(record: &Record) -> String {
-    if record.kind == Kind::Call { format!("call {}", record.name) } else { stem_of(&record.key).to_owned() }
+    if record.kind == Kind::Call {
+        format!("call {}", record.name)
+    } else {
+        stem_of(&record.key).to_owned()
+    }
 }
 
 impl Failures {
@@ -76,7 +81,11 @@ impl Failures {
             record.status = Status::Failed;
             // A child's end stays in the stream, since the next try finds the same child.
             if record.kind != Kind::Call {
-                self.move_mark_back(records, parent, self.places.get(key).copied().unwrap_or(usize::MAX));
+                self.move_mark_back(
+                    records,
+                    parent,
+                    self.places.get(key).copied().unwrap_or(usize::MAX),
+                );
                 moved.insert(parent.clone());
             }
         }
@@ -93,9 +102,18 @@ impl Failures {
         if !records.all().is_empty() {
             let own = records.change(ROOT);
             own.kind = Kind::Handler;
-            moved.extend(own.marks.take().into_iter().flat_map(|marks| marks.scopes.into_keys()));
+            moved.extend(
+                own.marks
+                    .take()
+                    .into_iter()
+                    .flat_map(|marks| marks.scopes.into_keys()),
+            );
             // A completed step never runs again, and its marks would make this record grow with every retry.
-            moved.retain(|key| records.get(key).is_none_or(|record| record.status != Status::Completed));
+            moved.retain(|key| {
+                records
+                    .get(key)
+                    .is_none_or(|record| record.status != Status::Completed)
+            });
             records.set_marks(ROOT, &Vec::from_iter(moved));
         }
         blamed.into_iter().map(|failure| failure.key).collect()
@@ -103,35 +121,64 @@ impl Failures {
 
     /// Forgets all failures inside `outer`.
     fn take_blamed(&mut self, cause: &Error, outer: &str) -> Vec<Failure> {
-        let inside: Vec<_> = self.failures.extract_if(.., |failure| is_inside(&failure.key, outer)).collect();
-        let unended = self.failures.iter().enumerate().filter(|(_, failure)| failure.ended_at.is_none());
-        self.unended = unended.map(|(place, failure)| (failure.key.clone(), place)).collect();
+        let inside: Vec<_> = self
+            .failures
+            .extract_if(.., |failure| is_inside(&failure.key, outer))
+            .collect();
+        let unended = self
+            .failures
+            .iter()
+            .enumerate()
+            .filter(|(_, failure)| failure.ended_at.is_none());
+        self.unended = unended
+            .map(|(place, failure)| (failure.key.clone(), place))
+            .collect();
         // Equal errors may be those of earlier steps that were dealt with. Only the last counts, with the steps inside it.
-        let last = inside.iter().rfind(|failure| failure.error == *cause).map(|failure| failure.key.clone());
+        let last = inside
+            .iter()
+            .rfind(|failure| failure.error == *cause)
+            .map(|failure| failure.key.clone());
         let is_cause = |Failure { key, error, .. }: &Failure| {
-            error == cause && last.as_ref().is_some_and(|last| key == last || is_inside(key, last))
+            error == cause
+                && last
+                    .as_ref()
+                    .is_some_and(|last| key == last || is_inside(key, last))
         };
         let (mut blamed, others): (Vec<_>, Vec<_>) = inside.into_iter().partition(is_cause);
         blamed.extend(
-            others.into_iter().filter(|failure| failure.ended_at.is_none_or(|at| at == self.begun.len())),
+            others
+                .into_iter()
+                .filter(|failure| failure.ended_at.is_none_or(|at| at == self.begun.len())),
         );
         blamed
     }
 
     fn flag_cleanup(&self, records: &mut Records, blamed: &[Failure]) {
-        let peers: HashSet<_> =
-            blamed.iter().filter_map(|failure| records.get(&failure.key)).map(peer_of).collect();
+        let peers: HashSet<_> = blamed
+            .iter()
+            .filter_map(|failure| records.get(&failure.key))
+            .map(peer_of)
+            .collect();
         // By the scope that got the error. What begins elsewhere meanwhile is another branch's work.
         let mut firsts = HashMap::new();
-        for (record, at) in
-            blamed.iter().filter_map(|failure| records.get(&failure.key).zip(failure.ended_at))
+        for (record, at) in blamed
+            .iter()
+            .filter_map(|failure| records.get(&failure.key).zip(failure.ended_at))
         {
-            firsts.entry(record.parent).and_modify(|first: &mut usize| *first = at.min(*first)).or_insert(at);
+            firsts
+                .entry(record.parent)
+                .and_modify(|first: &mut usize| *first = at.min(*first))
+                .or_insert(at);
         }
         for (place, key) in self.begun.iter().enumerate() {
-            let Some(record) = records.get(key) else { continue };
-            let acts = record.status == Status::Completed && matches!(record.kind, Kind::Step | Kind::Call);
-            let is_later = firsts.get(&record.parent).is_some_and(|first| place >= *first);
+            let Some(record) = records.get(key) else {
+                continue;
+            };
+            let acts = record.status == Status::Completed
+                && matches!(record.kind, Kind::Step | Kind::Call);
+            let is_later = firsts
+                .get(&record.parent)
+                .is_some_and(|first| place >= *first);
             if acts && is_later && !record.cleanup && !peers.contains(&peer_of(record)) {
                 records.change(key).cleanup = true;
             }
@@ -141,7 +188,9 @@ impl Failures {
     fn move_mark_back(&self, records: &mut Records, scope: &str, place: usize) {
         if let Some(mark) = records.marks.get_mut(scope)
             && self.places.get(mark).is_some_and(|at| *at >= place)
-            && let Some(earlier) = self.begun[place..].iter().find(|begun| is_inside(begun, scope))
+            && let Some(earlier) = self.begun[place..]
+                .iter()
+                .find(|begun| is_inside(begun, scope))
         {
             mark.clone_from(earlier);
         }

@@ -70,7 +70,12 @@ impl Task {
     pub fn discover(&self, capability: &str) -> Discovery {
         let (task, step) = (self.clone(), Step::new(&format!("discover {capability}")));
         Discovery::new(capability, async move |search| {
-            request_step(&task, step.with_arguments(digest(json!(search))), search.run(&task.0.api)).await
+            request_step(
+                &task,
+                step.with_arguments(digest(json!(search))),
+                search.run(&task.0.api),
+            )
+            .await
         })
     }
 
@@ -83,9 +88,18 @@ impl Task {
         payload: impl Serialize,
     ) -> Result<String> {
         let (agent, payload) = (agent.into().name, to_json(payload)?);
-        let step = Step::new(&format!("send {kind} to {agent}")).with_effect(digest(payload.clone()));
-        let sending =
-            async { send_message(&self.0.api, &agent, kind, payload, &self.idempotency_key().await?).await };
+        let step =
+            Step::new(&format!("send {kind} to {agent}")).with_effect(digest(payload.clone()));
+        let sending = async {
+            send_message(
+                &self.0.api,
+                &agent,
+                kind,
+                payload,
+                &self.idempotency_key().await?,
+            )
+            .await
+        };
         request_step(self, step, sending).await
     }
 
@@ -100,11 +114,19 @@ impl Task {
 }
 
 async fn publish(task: &Task, channel: &str, data: Value) -> Result {
-    let (api, path) = (&task.0.api, format!("/v1/channels/{}/publish", escaped(channel)));
+    let (api, path) = (
+        &task.0.api,
+        format!("/v1/channels/{}/publish", escaped(channel)),
+    );
     let key = task.idempotency_key().await?;
-    let published = match api.post(&path, &json!({ "data": data, "idempotencyKey": key })).await {
+    let published = match api
+        .post(&path, &json!({ "data": data, "idempotencyKey": key }))
+        .await
+    {
         // Only a channel with history takes a key.
-        Err(error) if error.code() == Some("not_enabled") => api.post(&path, &json!({ "data": data })).await,
+        Err(error) if error.code() == Some("not_enabled") => {
+            api.post(&path, &json!({ "data": data })).await
+        }
         published => published,
     };
     match published {
@@ -114,7 +136,10 @@ async fn publish(task: &Task, channel: &str, data: Value) -> Result {
                  this agent to an app with `muster app bind APP {}`.",
                 task.0.agent.id
             );
-            Err(Error::coded("unauthorized", format!("{advice} The server responded: {error}")))
+            Err(Error::coded(
+                "unauthorized",
+                format!("{advice} The server responded: {error}"),
+            ))
         }
         published => published.map(drop),
     }

@@ -13,7 +13,9 @@ use crate::error::Result;
 pub async fn hold_if_draining(operation: &Operation) -> Result {
     let Operation { attempt, key, .. } = operation;
     let is_spawned = PLACE.try_with(|_| ()).is_err();
-    if !attempt.process.drain.is_cancelled() || !may_hold(&attempt.state.lock().replay, key, is_spawned) {
+    if !attempt.process.drain.is_cancelled()
+        || !may_hold(&attempt.state.lock().replay, key, is_spawned)
+    {
         return Ok(());
     }
     Box::pin(operation.wait(Wait::Handover, attempt.unless_ended(pending()))).await
@@ -26,10 +28,15 @@ fn may_hold(replay: &Replay, key: &str, is_spawned: bool) -> bool {
     // While the handover waits for another step, a held branch could lose a race that it would have won. That step may
     // also be waiting for a task that it has spawned.
     let cannot_wait = (is_inside(Kind::Race) || is_spawned)
-        && replay.scopes().any(|scope| is_running_step(scope) && scope.path != *path);
+        && replay
+            .scopes()
+            .any(|scope| is_running_step(scope) && scope.path != *path);
     // If a replay would fail, the task's only chance is to finish on this worker.
     let cannot_replay = !is_requested(replay)
-        && replay.scopes().flat_map(|scope| scope.namesakes.values()).any(|steps| steps.is_ambiguous);
+        && replay
+            .scopes()
+            .flat_map(|scope| scope.namesakes.values())
+            .any(|steps| steps.is_ambiguous);
     !(is_inside(Kind::Step) || cannot_wait || cannot_replay)
 }
 
@@ -39,7 +46,9 @@ fn is_running_step(scope: &Scope) -> bool {
 
 /// Whether an operation is being held for the next worker.
 pub fn is_requested(replay: &Replay) -> bool {
-    replay.scopes().any(|scope| matches!(scope.wait, Some(Wait::Handover)))
+    replay
+        .scopes()
+        .any(|scope| matches!(scope.wait, Some(Wait::Handover)))
 }
 
 /// Whether an operation is being held, and all running steps have finished.
@@ -60,7 +69,16 @@ mod tests {
 
     fn enter(replay: &mut Replay, parent: &str, kind: Kind, name: &str) -> String {
         let identity = Identity::new(kind, name.into(), name, None);
-        replay.enter(parent, Identity { recognition: Recognition::Step, ..identity }, false).unwrap()
+        replay
+            .enter(
+                parent,
+                Identity {
+                    recognition: Recognition::Step,
+                    ..identity
+                },
+                false,
+            )
+            .unwrap()
     }
 
     #[test]

@@ -48,11 +48,14 @@ impl EventInbox {
     }
 
     fn is_in_time(&self, event: &Value, key: &str) -> bool {
-        self.timeouts.get(key).is_none_or(|until| ms_of(&event["at"]) <= Some(*until))
+        self.timeouts
+            .get(key)
+            .is_none_or(|until| ms_of(&event["at"]) <= Some(*until))
     }
 
     pub fn timely_event_for(&self, key: &str) -> Option<&Value> {
-        self.event_for(key).filter(|event| self.is_in_time(event, key))
+        self.event_for(key)
+            .filter(|event| self.is_in_time(event, key))
     }
 
     pub fn leave(&mut self, key: &str) {
@@ -81,7 +84,10 @@ impl EventInbox {
         // The server leaves out only what is taken, so it may list this event again once that is stored.
         self.given_back.insert(number_of(&event));
         self.events.insert(number_of(&event), event);
-        if records.get(key).is_some_and(|record| record.event.is_some()) {
+        if records
+            .get(key)
+            .is_some_and(|record| record.event.is_some())
+        {
             let record = records.change(key);
             (record.status, record.event, record.order) = (Status::Withdrawn, None, None);
             record.result = Value::Null;
@@ -90,7 +96,10 @@ impl EventInbox {
 
     /// Takes an operation out of the line, with its event if it has one.
     pub fn take(&mut self, key: &str) -> Option<Value> {
-        let event = self.timely_event_for(key).map(number_of).and_then(|number| self.events.remove(&number));
+        let event = self
+            .timely_event_for(key)
+            .map(number_of)
+            .and_then(|number| self.events.remove(&number));
         self.leave(key);
         event
     }
@@ -106,7 +115,9 @@ impl EventInboxes {
 
     /// Whether an operation has an event, or the server may have one for it.
     pub fn has_news(&self, name: &str, key: &str) -> bool {
-        self.0.get(name).is_none_or(|inbox| !inbox.is_current() || inbox.has_event_for(key))
+        self.0
+            .get(name)
+            .is_none_or(|inbox| !inbox.is_current() || inbox.has_event_for(key))
     }
 
     pub fn restore(&mut self, records: &[Record]) {

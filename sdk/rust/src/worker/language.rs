@@ -12,7 +12,9 @@ use crate::error::{Error, Result};
 pub fn check_language(page: &Value) -> Result {
     let records = page["records"].as_array().into_iter().flatten();
     let mut languages = records.filter_map(|record| record["state"]["language"].as_str());
-    let Some(language) = languages.find(|language| *language != LANGUAGE) else { return Ok(()) };
+    let Some(language) = languages.find(|language| *language != LANGUAGE) else {
+        return Ok(());
+    };
     Err(Error::diverged(format!(
         "this task's steps were recorded in another language ({language}), so the {LANGUAGE} library cannot \
          replay them. Retry the task with a {language} worker. To prevent this error, use a different \

@@ -33,7 +33,10 @@ impl Logs {
         }
         let message = &line[..line.floor_char_boundary(MESSAGE_BYTES_MAX)];
         let place = digest(json!([key, scope.tries, scope.last_order, level, message]));
-        let occurrence = self.occurrences.get(&place).map_or(1, |earlier| earlier + 1);
+        let occurrence = self
+            .occurrences
+            .get(&place)
+            .map_or(1, |earlier| earlier + 1);
         let mut line = json!({ "id": format!("{place}-{occurrence}"), "at_ms": now, "level": level, "message": message });
         if key != ROOT {
             line["key"] = key.into();

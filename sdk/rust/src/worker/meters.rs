@@ -44,18 +44,27 @@ pub(super) async fn report(attempt: &Attempt, amounts: Value) -> Result {
 pub(super) async fn acquire(attempt: &Attempt, amounts: Value) -> Result {
     let key = attempt.scope()?;
     let parkable = if_parkable(attempt, &key);
-    let Some(report) = report_of(attempt, &key, &amounts, true) else { return Ok(()) };
+    let Some(report) = report_of(attempt, &key, &amounts, true) else {
+        return Ok(());
+    };
     wait_for_room(attempt, parkable, report).await
 }
 
 /// Before new work begins in a scope.
 pub(super) async fn check_budget(attempt: &Attempt, key: &str) -> Result {
-    let has_room = attempt.has_room_until.is_some_and(|until| tokio::time::Instant::now() < until)
+    let has_room = attempt
+        .has_room_until
+        .is_some_and(|until| tokio::time::Instant::now() < until)
         && attempt.state.lock().replay.records.last_order == 0;
     if (has_room || !attempt.has_budget) && !attempt.state.lock().is_spent {
         return Ok(());
     }
-    Box::pin(wait_for_room(attempt, if_parkable(attempt, key), json!({ "id": random_key() }))).await
+    Box::pin(wait_for_room(
+        attempt,
+        if_parkable(attempt, key),
+        json!({ "id": random_key() }),
+    ))
+    .await
 }
 
 /// Nothing if a replay would pay again: for anything in a step, and in the handler for what follows its last operation.
@@ -63,25 +72,45 @@ fn if_parkable<'a>(attempt: &Attempt, key: &'a str) -> Option<&'a str> {
     let replay = &attempt.state.lock().replay;
     let has_paid = |key: &String| {
         let scope = replay.scope(key);
-        scope.reports.last_order.is_some_and(|order| key != ROOT || order == scope.last_order)
+        scope
+            .reports
+            .last_order
+            .is_some_and(|order| key != ROOT || order == scope.last_order)
     };
     (!replay.scope(key).path.iter().any(has_paid)).then_some(key)
 }
 
 /// Whether an earlier attempt or task is known to have got beyond this point.
-fn is_passed_through(State { replay, last_inherited_order, .. }: &State, key: &str, attempt: u64) -> bool {
+fn is_passed_through(
+    State {
+        replay,
+        last_inherited_order,
+        ..
+    }: &State,
+    key: &str,
+    attempt: u64,
+) -> bool {
     let scope = replay.scope(key);
     if scope.last_order > 0 {
         return scope.last_order <= *last_inherited_order || scope.is_replaying && key == ROOT;
     }
-    replay.records.inside(key).any(|record| record.attempt != attempt)
+    replay
+        .records
+        .inside(key)
+        .any(|record| record.attempt != attempt)
 }
 
 /// Nothing for code that a replay or a retry only passes through.
 fn report_of(attempt: &Attempt, key: &str, amounts: &Value, is_acquiring: bool) -> Option<Value> {
     let state = &mut *attempt.state.lock();
     let (is_step, was_passed) = (key != ROOT, is_passed_through(state, key, attempt.number));
-    let Scope { reports, last_order, failures, identity, .. } = state.replay.scope_mut(key);
+    let Scope {
+        reports,
+        last_order,
+        failures,
+        identity,
+        ..
+    } = state.replay.scope_mut(key);
     reports.has_acquired |= is_acquiring;
     // After an operation, a report may be about that one's result, which a replay gets without paying again.
     let is_real = is_step && (reports.has_acquired || *last_order == 0);
@@ -91,11 +120,23 @@ fn report_of(attempt: &Attempt, key: &str, amounts: &Value, is_acquiring: bool) 
     if reports.last_order.replace(*last_order) != Some(*last_order) {
         reports.counts.clear();
     }
-    let place =
-        digest(json!([key, last_order, is_step.then_some((failures, &attempt.task["tries"])), amounts]));
-    let occurrence = *reports.counts.entry(place.clone()).and_modify(|count| *count += 1).or_insert(1);
+    let place = digest(json!([
+        key,
+        last_order,
+        is_step.then_some((failures, &attempt.task["tries"])),
+        amounts
+    ]));
+    let occurrence = *reports
+        .counts
+        .entry(place.clone())
+        .and_modify(|count| *count += 1)
+        .or_insert(1);
     let ticket = format!("{place}-{occurrence}");
-    let id = if *last_order > 0 && !is_real { ticket.clone() } else { random_key() };
+    let id = if *last_order > 0 && !is_real {
+        ticket.clone()
+    } else {
+        random_key()
+    };
     Some(
         json!({ "id": id, "ticket": ticket, "amounts": amounts, "step": is_step.then_some(&identity.label) }),
     )
@@ -103,7 +144,10 @@ fn report_of(attempt: &Attempt, key: &str, amounts: &Value, is_acquiring: bool) 
 
 /// Returns how long to wait.
 async fn send(attempt: &Attempt, report: &Value) -> Result<u64> {
-    let answer = attempt.api.post(&task_path(attempt.id(), "/usage"), report).await?;
+    let answer = attempt
+        .api
+        .post(&task_path(attempt.id(), "/usage"), report)
+        .await?;
     attempt.state.lock().is_spent = answer["is_spent"] == true;
     Ok(answer["wait_ms"].as_u64().unwrap_or(0))
 }
@@ -115,7 +159,9 @@ async fn wait_for_room(attempt: &Attempt, parkable: Option<&str>, mut report: Va
             Some("budget_spent") => attempt.fail_with(error),
             _ => error,
         };
-        let ms = attempt.ending_if_lost(send(attempt, &report).await).map_err(failing)?;
+        let ms = attempt
+            .ending_if_lost(send(attempt, &report).await)
+            .map_err(failing)?;
         attempt.check_running()?;
         if ms == 0 {
             return Ok(());
@@ -140,7 +186,10 @@ async fn pause(attempt: &Attempt, parkable: Option<&str>, ms: u64) -> Result {
         None => sleep_for(ms.min(SHORT_WAIT_MS)).await,
         Some(ROOT) => Err(attempt.park_for(ms)),
         Some(key) => {
-            let wait = Wait::Backoff { until: attempt.now_ms() + ms, needs_new_attempt: false };
+            let wait = Wait::Backoff {
+                until: attempt.now_ms() + ms,
+                needs_new_attempt: false,
+            };
             attempt.wait_in(key, wait, sleep_for(ms.min(POLL_MS))).await
         }
     }

@@ -56,13 +56,24 @@ pub fn wrap(call: &Invocation, work: Next) -> Next {
         attempt.state.lock().anchor();
         let outcome = work.await;
         // Operations return an error once the task is parked or cancelled, which must not be reported as a failure.
-        let is_interrupted = attempt.stop_reason().is_some() && !outcome.as_ref().is_err_and(Error::is_fatal);
-        if is_interrupted { pending().await } else { outcome }
+        let is_interrupted =
+            attempt.stop_reason().is_some() && !outcome.as_ref().is_err_and(Error::is_fatal);
+        if is_interrupted {
+            pending().await
+        } else {
+            outcome
+        }
     });
-    call.task.0.process.middleware.iter().rev().fold(innermost, |next, middleware| {
-        let (middleware, call) = (middleware.clone(), call.clone());
-        Box::pin(async move { middleware(call, next).await })
-    })
+    call.task
+        .0
+        .process
+        .middleware
+        .iter()
+        .rev()
+        .fold(innermost, |next, middleware| {
+            let (middleware, call) = (middleware.clone(), call.clone());
+            Box::pin(async move { middleware(call, next).await })
+        })
 }
 
 /// A step's future may borrow from its handler and need not be `Send`. It is therefore polled beside the middleware, whose
@@ -78,7 +89,11 @@ pub async fn wrap_step(
         let _unless_dropped = start.send(());
         finished.await?
     });
-    let call = Invocation { kind: InvocationKind::Step, name: name.to_owned(), task: Task(attempt.clone()) };
+    let call = Invocation {
+        kind: InvocationKind::Step,
+        name: name.to_owned(),
+        task: Task(attempt.clone()),
+    };
     let run_when_started = async move {
         if started.await.is_ok() {
             tokio::select! {

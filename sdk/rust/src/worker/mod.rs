@@ -191,11 +191,15 @@ impl Worker {
     {
         let handler: Handler = Arc::new(move |task| {
             let running = handler(task);
-            let not_json =
-                |error| Error::fatal(format!("the handler's result must be JSON-serializable: {error}"));
+            let not_json = |error| {
+                Error::fatal(format!(
+                    "the handler's result must be JSON-serializable: {error}"
+                ))
+            };
             Box::pin(async move { serde_json::to_value(running.await?).map_err(not_json) })
         });
-        self.handlers.push((capability.to_owned(), options, handler));
+        self.handlers
+            .push((capability.to_owned(), options, handler));
         self
     }
 
@@ -253,7 +257,14 @@ impl Worker {
         T: Serialize,
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        self.task_with(&format!("on:{kind}"), HandlerOptions { is_trigger: true, ..options }, handler)
+        self.task_with(
+            &format!("on:{kind}"),
+            HandlerOptions {
+                is_trigger: true,
+                ..options
+            },
+            handler,
+        )
     }
 
     /// Sets the Ed25519 seed for signing offers. The seed has 32 bytes, encoded as base64 or hex.
@@ -261,7 +272,10 @@ impl Worker {
     /// The default is `MUSTER_SIGNING_KEY` from the environment or from `./.env`. If the agent has no public key
     /// yet, the worker registers the public key of this seed.
     pub fn signing_key(self, seed: &str) -> Self {
-        Self { signing_key: Some(seed.to_owned()), ..self }
+        Self {
+            signing_key: Some(seed.to_owned()),
+            ..self
+        }
     }
 
     /// Sets the name that identifies the worker in attempts and in the console.
@@ -269,7 +283,10 @@ impl Worker {
     /// Muster also uses the name to route [sticky](HandlerOptions::sticky) tasks. The default is
     /// `MUSTER_WORKER_NAME`, or `host:pid` if that is not set.
     pub fn name(self, name: &str) -> Self {
-        Self { name: Some(name.to_owned()), ..self }
+        Self {
+            name: Some(name.to_owned()),
+            ..self
+        }
     }
 
     /// Serves HTTP health probes on this port. The default is `MUSTER_PROBE_PORT`. Without a port, probes are
@@ -279,7 +296,10 @@ impl Worker {
     /// `/ready` also fails while the worker is disconnected or shutting down. The worker listens on all interfaces
     /// unless you set `MUSTER_PROBE_HOST`.
     pub fn probe_port(self, port: u16) -> Self {
-        Self { probe_port: Some(port), ..self }
+        Self {
+            probe_port: Some(port),
+            ..self
+        }
     }
 
     /// Registers a function that wraps every run of a handler and every try of a step. The first middleware that
@@ -298,11 +318,15 @@ impl Worker {
     ///
     /// If you wrap a handler's `next` in a span or a task-local value, the steps of the handler also see it. If you
     /// wrap a step's `next`, the code of that step does not see it.
-    pub fn middleware<F>(mut self, middleware: impl Fn(Invocation, Next) -> F + Send + Sync + 'static) -> Self
+    pub fn middleware<F>(
+        mut self,
+        middleware: impl Fn(Invocation, Next) -> F + Send + Sync + 'static,
+    ) -> Self
     where
         F: Future<Output = Result<Value>> + Send + 'static,
     {
-        self.middleware.push(Arc::new(move |call, next| Box::pin(middleware(call, next))));
+        self.middleware
+            .push(Arc::new(move |call, next| Box::pin(middleware(call, next))));
         self
     }
 
@@ -312,12 +336,18 @@ impl Worker {
     /// During shutdown, the worker returns each task to the queue before its next step. After this time, the worker
     /// returns all remaining tasks.
     pub fn drain_timeout(self, drain_timeout: Duration) -> Self {
-        Self { drain_timeout, ..self }
+        Self {
+            drain_timeout,
+            ..self
+        }
     }
 
     /// Sends the worker's log to this function instead of standard error.
     pub fn log(self, log: impl Fn(&str) + Send + Sync + 'static) -> Self {
-        Self { log: Arc::new(log), ..self }
+        Self {
+            log: Arc::new(log),
+            ..self
+        }
     }
 
     /// Runs the worker until the process receives SIGTERM or Ctrl-C, or until the server rejects the worker. A
@@ -349,8 +379,7 @@ impl Worker {
 }
 
 fn with_advice(error: Error) -> Error {
-    let advice =
-        "Set MUSTER_KEY to an agent key that has all scopes, such as the key that `muster init` creates.";
+    let advice = "Set MUSTER_KEY to an agent key that has all scopes, such as the key that `muster init` creates.";
     if matches!(error.code(), Some("not_found" | "forbidden")) {
         Error::coded("forbidden", advice)
     } else {

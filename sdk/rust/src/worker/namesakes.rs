@@ -39,8 +39,20 @@ impl Namesakes {
     pub fn new<'a>(stem: String, recorded: impl Iterator<Item = &'a Record>) -> Self {
         let mut namesakes = Self::default();
         let mut last_order = Some(0);
-        for Record { key, digest, state, began, order, status, .. } in recorded {
-            let Some(number) = key.get(stem.len() + 1..).and_then(|number| number.parse().ok()) else {
+        for Record {
+            key,
+            digest,
+            state,
+            began,
+            order,
+            status,
+            ..
+        } in recorded
+        {
+            let Some(number) = key
+                .get(stem.len() + 1..)
+                .and_then(|number| number.parse().ok())
+            else {
                 continue;
             };
             namesakes.is_unordered |= state.unordered;
@@ -48,9 +60,15 @@ impl Namesakes {
                 std::mem::replace(&mut last_order, *order).is_none_or(|last| *began < last);
             namesakes.highest = namesakes.highest.max(number);
             namesakes.recorded.insert(number, digest.clone());
-            namesakes.completed.extend((*status == Status::Completed).then_some(number));
+            namesakes
+                .completed
+                .extend((*status == Status::Completed).then_some(number));
             if let Some(digest) = digest {
-                namesakes.by_digest.entry(digest.clone()).or_default().push_back(number);
+                namesakes
+                    .by_digest
+                    .entry(digest.clone())
+                    .or_default()
+                    .push_back(number);
             }
         }
         Self { stem, ..namesakes }
@@ -79,9 +97,16 @@ impl Namesakes {
 
     /// For sleeps, whose durations are often computed from the clock. So they tell apart only those that overlap.
     pub fn key_by_digest_or_place(&mut self, digest: &str) -> String {
-        let own = self.recorded.get(&self.count).filter(|_| !self.taken.contains(&self.count));
+        let own = self
+            .recorded
+            .get(&self.count)
+            .filter(|_| !self.taken.contains(&self.count));
         let fits = own.is_some_and(|own| own.as_deref() == Some(digest));
-        let found = if self.has_overlapped && !fits { self.first_untaken(digest) } else { None };
+        let found = if self.has_overlapped && !fits {
+            self.first_untaken(digest)
+        } else {
+            None
+        };
         match found {
             Some(number) => self.take(number),
             None => self.key_by_place(),
@@ -90,8 +115,12 @@ impl Namesakes {
 
     /// While the order is fixed, an operation gets its place's record even with other arguments, which may come from a clock.
     pub fn key_by_arguments(&mut self, digest: &str, name: &str) -> Result<String> {
-        let own =
-            self.recorded.get(&self.count).filter(|_| !self.taken.contains(&self.count)).cloned().flatten();
+        let own = self
+            .recorded
+            .get(&self.count)
+            .filter(|_| !self.taken.contains(&self.count))
+            .cloned()
+            .flatten();
         if own.as_deref() == Some(digest) {
             return Ok(self.take(self.count));
         }
@@ -116,7 +145,8 @@ impl Namesakes {
     /// For a charge or a message. Equal ones may take each other's records.
     pub fn key_of_effect(&mut self, digest: &str, name: &str) -> Result<String> {
         let is_taken = self.taken.contains(&self.count);
-        let mut own = Some(self.count).filter(|place| !is_taken && self.recorded.contains_key(place));
+        let mut own =
+            Some(self.count).filter(|place| !is_taken && self.recorded.contains_key(place));
         let fitting = own.filter(|own| self.recorded[own].as_deref() == Some(digest));
         if let Some(number) = fitting.or_else(|| self.first_untaken(digest)) {
             self.is_reordered |= fitting.is_none();
@@ -124,7 +154,12 @@ impl Namesakes {
         }
         // In sequential code, a match at another place was an accident, and has left another record over.
         if is_taken && !self.may_be_parallel {
-            own = self.recorded.keys().copied().filter(|number| !self.taken.contains(number)).min();
+            own = self
+                .recorded
+                .keys()
+                .copied()
+                .filter(|number| !self.taken.contains(number))
+                .min();
         }
         let order_varies = self.is_unordered || (self.may_be_parallel && self.is_reordered);
         if let Some(number) = own.filter(|_| !order_varies) {
@@ -145,7 +180,9 @@ impl Namesakes {
     /// A new effect beside a completed one that nothing has claimed may be the same one with other arguments.
     pub fn check_effects(&self) -> Result {
         match &self.new_effect {
-            Some(name) if !self.completed.is_subset(&self.taken) => Err(repeated(name, "may have repeated")),
+            Some(name) if !self.completed.is_subset(&self.taken) => {
+                Err(repeated(name, "may have repeated"))
+            }
             _ => Ok(()),
         }
     }
@@ -224,7 +261,9 @@ mod tests {
             serde_json::from_str(include_str!("../../../tests/effects.json")).unwrap();
         for [how, recorded, replayed, expected] in cases {
             let keys = keys_of_effects(&recorded, &replayed, &how);
-            let outcome = keys.as_deref().unwrap_or_else(|error| error.code().unwrap());
+            let outcome = keys
+                .as_deref()
+                .unwrap_or_else(|error| error.code().unwrap());
             assert_eq!(outcome, expected, "{how}: {recorded}, then {replayed}");
         }
     }

@@ -51,7 +51,11 @@ impl Negotiation {
     /// The position of the side that did not make the last offer.
     pub fn position(&self) -> Option<Position> {
         let last = self.offers.last()?;
-        let own = || self.offers.iter().filter(|offer| offer.agent_id != last.agent_id);
+        let own = || {
+            self.offers
+                .iter()
+                .filter(|offer| offer.agent_id != last.agent_id)
+        };
         Some(Position {
             theirs: last.amount,
             is_signed: last.signature.is_some(),
@@ -64,30 +68,52 @@ impl Negotiation {
     /// Makes the chosen move if it is this agent's turn. Returns whether it was.
     ///
     /// A move that loses a race is not an error, because the server announces what has overtaken it.
-    pub async fn answer(&self, attempt: &Attempt, choose: impl FnOnce(&Position) -> Move) -> Result<bool> {
-        let Self { id, terms, round, .. } = self;
-        let is_own_turn =
-            self.status == "open" && self.offers.last().is_some_and(|last| last.agent_id != attempt.agent.id);
-        let Some(position) = self.position().filter(|_| is_own_turn) else { return Ok(false) };
+    pub async fn answer(
+        &self,
+        attempt: &Attempt,
+        choose: impl FnOnce(&Position) -> Move,
+    ) -> Result<bool> {
+        let Self {
+            id, terms, round, ..
+        } = self;
+        let is_own_turn = self.status == "open"
+            && self
+                .offers
+                .last()
+                .is_some_and(|last| last.agent_id != attempt.agent.id);
+        let Some(position) = self.position().filter(|_| is_own_turn) else {
+            return Ok(false);
+        };
         let signer = attempt.agent.signer(&attempt.api).await?;
         let (action, body) = match choose(&position) {
             Move::Accept => {
                 let (own, theirs) = (position.own, Some(position.theirs));
-                let latest =
-                    if self.client_agent_id == attempt.agent.id { [own, theirs] } else { [theirs, own] };
+                let latest = if self.client_agent_id == attempt.agent.id {
+                    [own, theirs]
+                } else {
+                    [theirs, own]
+                };
                 let signature = signer.accept(id, position.price(), latest, terms)?;
                 let key = format!("{id}:{round}");
-                ("/accept", json!({ "amount": position.price(), "signature": signature, "key": key }))
+                (
+                    "/accept",
+                    json!({ "amount": position.price(), "signature": signature, "key": key }),
+                )
             }
             Move::Counter(amount) => {
                 let signature = signer.offer(id, position.own_offers + 1, amount, terms)?;
-                ("/counter", json!({ "amount": amount, "signature": signature, "after_round": round }))
+                (
+                    "/counter",
+                    json!({ "amount": amount, "signature": signature, "after_round": round }),
+                )
             }
             Move::Reject(reason) => ("/reject", json!({ "reason": reason })),
         };
         if let Err(error) = attempt.api.post(&path(id, action), &body).await
             && (error.is_retryable()
-                || Self::read(attempt, id).await?.is_some_and(|now| now.is_open_at(*round)))
+                || Self::read(attempt, id)
+                    .await?
+                    .is_some_and(|now| now.is_open_at(*round)))
         {
             return Err(error);
         }

@@ -21,14 +21,21 @@ async fn unanswered(task: &Task) -> Result<Option<Negotiation>> {
 
 async fn answer(task: &Task, choose: impl FnOnce(&Position) -> Move + Send) -> Result<bool> {
     let answering = async {
-        let Some(negotiation) = unanswered(task).await? else { return Ok(false) };
+        let Some(negotiation) = unanswered(task).await? else {
+            return Ok(false);
+        };
         negotiation.answer(&task.0, choose).await
     };
     request_step(task, Step::new("answer the offer"), answering).await
 }
 
 /// The built-in handler for a capability that has a floor.
-pub async fn bargain(task: Task, capability: String, price: Amount, floor: Amount) -> Result<Value> {
+pub async fn bargain(
+    task: Task,
+    capability: String,
+    price: Amount,
+    floor: Amount,
+) -> Result<Value> {
     let mut terms = task.input()["terms"].as_object().into_iter().flatten();
     let is_negotiable =
         task.input()["is_for_capability"] == true && terms.all(|(name, _)| name == "capability");
@@ -47,7 +54,11 @@ pub async fn bargain(task: Task, capability: String, price: Amount, floor: Amoun
 
 /// Runs the user's handler for offers, and makes the move that it returns.
 pub async fn decide(task: Task, handler: Handler) -> Result<Value> {
-    let reading = async { Ok(unanswered(&task).await?.and_then(|open| Some(open.position()?.price()))) };
+    let reading = async {
+        Ok(unanswered(&task)
+            .await?
+            .and_then(|open| Some(open.position()?.price())))
+    };
     let Some(price) = request_step(&task, Step::new("read the offer"), reading).await? else {
         return Ok(Value::Null);
     };
@@ -57,7 +68,9 @@ pub async fn decide(task: Task, handler: Handler) -> Result<Value> {
     let decision = handler(task.clone()).await?;
     let chosen = match &decision {
         Value::Bool(true) => Move::Accept,
-        Value::Bool(false) | Value::Null => Move::Reject("the seller has rejected the offer".into()),
+        Value::Bool(false) | Value::Null => {
+            Move::Reject("the seller has rejected the offer".into())
+        }
         amount => Move::Counter(Amount::parse("a counteroffer", &as_text(amount))?),
     };
     let choose = |position: &Position| match chosen {

@@ -32,17 +32,31 @@ impl Operation {
         Self::begin_in(attempt, &attempt.scope()?, identity).await
     }
 
-    pub async fn begin_in(attempt: &Arc<Attempt>, parent: &str, identity: Identity) -> Result<Self> {
+    pub async fn begin_in(
+        attempt: &Arc<Attempt>,
+        parent: &str,
+        identity: Identity,
+    ) -> Result<Self> {
         attempt.check_running()?;
         // Spawned tasks and threads begin in any order.
         let is_in_handler = PLACE.try_with(|_| ()).is_ok() && ABANDONED.try_with(|_| ()).is_err();
         let entered = attempt.change(|state| {
-            let key = state.replay.enter(parent, identity, is_in_handler && state.anchored_polls > 0)?;
+            let key =
+                state
+                    .replay
+                    .enter(parent, identity, is_in_handler && state.anchored_polls > 0)?;
             state.anchor();
-            Ok((state.replay.records.get(&key).map(|record| record.status), key))
+            Ok((
+                state.replay.records.get(&key).map(|record| record.status),
+                key,
+            ))
         });
         let (earlier, key) = entered.map_err(|error| attempt.fail_with(error))?;
-        let operation = Self { attempt: attempt.clone(), key, earlier };
+        let operation = Self {
+            attempt: attempt.clone(),
+            key,
+            earlier,
+        };
         // Branches that start together must know of each other before one of them writes or ends.
         tokio::task::yield_now().await;
         Ok(operation)
@@ -53,7 +67,13 @@ impl Operation {
     }
 
     pub fn read<T>(&self, read: impl FnOnce(&Record) -> T) -> Option<T> {
-        self.attempt.state.lock().replay.records.get(&self.key).map(read)
+        self.attempt
+            .state
+            .lock()
+            .replay
+            .records
+            .get(&self.key)
+            .map(read)
     }
 
     pub fn value(&self) -> Result<Value> {
@@ -65,10 +85,12 @@ impl Operation {
         let Self { attempt, key, .. } = self;
         let mut write = Some(write);
         let try_commit = |state: &mut State| {
-            let number = write.take_if(|_| state.replay.may_commit(key)).map(|write| {
-                let written = write(state);
-                state.replay.commit(key, &written)
-            });
+            let number = write
+                .take_if(|_| state.replay.may_commit(key))
+                .map(|write| {
+                    let written = write(state);
+                    state.replay.commit(key, &written)
+                });
             if number.is_none() {
                 state.blocked.insert(key.clone());
                 // The branch that blocks this one may have to end an operation first.
@@ -77,21 +99,34 @@ impl Operation {
             state.wake_next();
             number
         };
-        self.stored(attempt.until_woken(key, try_commit).await?).await
+        self.stored(attempt.until_woken(key, try_commit).await?)
+            .await
     }
 
     /// Commits that the operation has begun to wait.
     pub async fn commit_wait(&self, part: Option<Value>, fill: impl FnOnce(&mut Record)) -> Result {
-        self.commit_own(part, |replay| fill(replay.record(&self.key, Status::Waiting))).await
+        self.commit_own(part, |replay| {
+            fill(replay.record(&self.key, Status::Waiting))
+        })
+        .await
     }
 
-    pub async fn commit_end(&self, part: Option<Value>, outcome: impl FnOnce(&mut Record)) -> Result {
-        self.commit_own(part, |replay| replay.finish(&self.key, outcome)).await
+    pub async fn commit_end(
+        &self,
+        part: Option<Value>,
+        outcome: impl FnOnce(&mut Record),
+    ) -> Result {
+        self.commit_own(part, |replay| replay.finish(&self.key, outcome))
+            .await
     }
 
     async fn commit_own(&self, part: Option<Value>, write: impl FnOnce(&mut Replay)) -> Result {
         let write = |state: &mut State| {
-            state.replay.scope_mut(&self.key).held.extend(part.map(Into::into));
+            state
+                .replay
+                .scope_mut(&self.key)
+                .held
+                .extend(part.map(Into::into));
             write(&mut state.replay);
             vec![self.key.clone()]
         };
@@ -102,7 +137,9 @@ impl Operation {
     pub async fn replay_output(&self) -> Result {
         let attempt = &self.attempt;
         if let Some(name) = self
-            .read(|record| (record.state.output_omitted && record.attempt == 0).then(|| record.name.clone()))
+            .read(|record| {
+                (record.state.output_omitted && record.attempt == 0).then(|| record.name.clone())
+            })
             .flatten()
         {
             (attempt.log)(&format!(
@@ -129,9 +166,12 @@ impl Operation {
 
     /// Returns once the commit with this number is stored.
     pub async fn stored(&self, number: u64) -> Result {
-        self.attempt.change(|state| state.committing.push_back((number, self.key.clone())));
         self.attempt
-            .until_woken(&self.key, |state| (state.replay.outbox.stored_commits >= number).then_some(()))
+            .change(|state| state.committing.push_back((number, self.key.clone())));
+        self.attempt
+            .until_woken(&self.key, |state| {
+                (state.replay.outbox.stored_commits >= number).then_some(())
+            })
             .await
     }
 
@@ -143,7 +183,12 @@ impl Operation {
     /// In a race, returns when the operation may take the outcome of this name.
     pub async fn order_outcome(&self, name: &str) -> Result {
         let stored = self.attempt.state.lock().outcomes.times.get(name).copied();
-        order(&self.attempt, &self.key, Next::Outcome { stored, number: 0 }).await
+        order(
+            &self.attempt,
+            &self.key,
+            Next::Outcome { stored, number: 0 },
+        )
+        .await
     }
 
     /// Returns when the handler may have its outcome.
@@ -153,9 +198,12 @@ impl Operation {
         if outcome.is_err() && !self.is_finished() {
             self.await_other_branches().await;
         }
-        let may_leave = || attempt.until_woken(key, |state| state.replay.may_leave(key).then_some(()));
+        let may_leave =
+            || attempt.until_woken(key, |state| state.replay.may_leave(key).then_some(()));
         if may_leave().now_or_never().is_none() {
-            timeout(OTHER_BRANCHES_WITHIN, may_leave()).await.unwrap_or(Ok(()))?;
+            timeout(OTHER_BRANCHES_WITHIN, may_leave())
+                .await
+                .unwrap_or(Ok(()))?;
         }
         outcome
     }
@@ -170,15 +218,26 @@ impl Operation {
             state.wake_next();
             has_order
         });
-        let are_done = attempt.until(|State { replay, failing, .. }| {
-            // A race ends its other branches anyway, and they may be waiting for this one.
-            let rivals = replay.contenders.rivals(key);
-            let is_ignored = |other: &String| {
-                replay.contenders.get(other).is_some_and(|other| other.is_held)
-                    || rivals.iter().any(|(rival, _)| rival == other)
-            };
-            replay.working.difference(failing).all(is_ignored).then_some(())
-        });
+        let are_done = attempt.until(
+            |State {
+                 replay, failing, ..
+             }| {
+                // A race ends its other branches anyway, and they may be waiting for this one.
+                let rivals = replay.contenders.rivals(key);
+                let is_ignored = |other: &String| {
+                    replay
+                        .contenders
+                        .get(other)
+                        .is_some_and(|other| other.is_held)
+                        || rivals.iter().any(|(rival, _)| rival == other)
+                };
+                replay
+                    .working
+                    .difference(failing)
+                    .all(is_ignored)
+                    .then_some(())
+            },
+        );
         let _late = timeout(OTHER_BRANCHES_WITHIN, are_done).await;
         if has_order {
             attempt.state.lock().replay.end(key, key);
@@ -207,14 +266,28 @@ pub struct Listener {
 
 impl Listener {
     pub fn new(attempt: &Arc<Attempt>, key: &str) -> Self {
-        attempt.state.lock().outcomes.inboxes.insert(key.to_owned(), Inbox::default());
-        Self { attempt: attempt.clone(), key: key.to_owned() }
+        attempt
+            .state
+            .lock()
+            .outcomes
+            .inboxes
+            .insert(key.to_owned(), Inbox::default());
+        Self {
+            attempt: attempt.clone(),
+            key: key.to_owned(),
+        }
     }
 
     /// Waits for `take` to find something in the inbox.
     pub async fn until<T>(&self, mut take: impl FnMut(&mut Inbox) -> Option<T>) -> Result<T> {
         self.attempt
-            .until_woken(&self.key, |state| state.outcomes.inboxes.get_mut(&self.key).and_then(&mut take))
+            .until_woken(&self.key, |state| {
+                state
+                    .outcomes
+                    .inboxes
+                    .get_mut(&self.key)
+                    .and_then(&mut take)
+            })
             .await
     }
 }

@@ -45,18 +45,27 @@ impl HandlerOptions {
     /// A task is pinned to this version when it records its first step. After that, a worker can continue the task
     /// only if it has the same version or lists that version in `continues`.
     pub fn version(self, version: u32) -> Self {
-        Self { version: Some(version), ..self }
+        Self {
+            version: Some(version),
+            ..self
+        }
     }
 
     /// Lets this handler continue tasks that are pinned to the listed versions.
     pub fn continues(self, versions: &[u32]) -> Self {
-        Self { continues: versions.to_vec(), ..self }
+        Self {
+            continues: versions.to_vec(),
+            ..self
+        }
     }
 
     /// Sets the time limit for each attempt. An attempt that takes longer is dropped, fails with the code
     /// `TimedOut`, and counts as a failed try.
     pub fn timeout(self, timeout: Duration) -> Self {
-        Self { timeout: Some(timeout), ..self }
+        Self {
+            timeout: Some(timeout),
+            ..self
+        }
     }
 
     /// Runs a resumed task or the next turn on the same worker as before.
@@ -69,35 +78,53 @@ impl HandlerOptions {
 
     /// Like [`Self::sticky`], but with a custom wait of up to one hour. A wait of zero disables sticky routing.
     pub fn sticky_for(self, wait: Duration) -> Self {
-        Self { sticky: Some(wait).filter(|wait| wait.as_millis() > 0), ..self }
+        Self {
+            sticky: Some(wait).filter(|wait| wait.as_millis() > 0),
+            ..self
+        }
     }
 
     /// Sets the JSON Schema of the input, such as `schemars::schema_for!(Order)`. Protocol endpoints and the
     /// console show this schema.
     pub fn input_schema(self, schema: impl Into<Value>) -> Self {
-        Self { input_schema: schema.into(), ..self }
+        Self {
+            input_schema: schema.into(),
+            ..self
+        }
     }
 
     /// Sets the price of each task, such as `"4"`. The handler accepts a task only if it has this amount in escrow
     /// or has a negotiated agreement.
     pub fn price(self, amount: &str) -> Self {
-        Self { price: Some(amount.to_owned()), ..self }
+        Self {
+            price: Some(amount.to_owned()),
+            ..self
+        }
     }
 
     /// Sets the lowest price to agree to. The worker negotiates automatically, starting from its price. This option
     /// requires a [signing key](super::Worker::signing_key).
     pub fn floor(self, amount: &str) -> Self {
-        Self { floor: Some(amount.to_owned()), ..self }
+        Self {
+            floor: Some(amount.to_owned()),
+            ..self
+        }
     }
 
     /// Accepts handoffs for this capability automatically, and runs them as ordinary tasks.
     pub fn handoffs(self) -> Self {
-        Self { handoffs: true, ..self }
+        Self {
+            handoffs: true,
+            ..self
+        }
     }
 
     /// The handler takes a [`RawClaim`](super::RawClaim), so it cannot continue a task that has step records.
     #[doc(hidden)]
     pub fn raw(self) -> Self {
-        Self { is_raw: true, ..self }
+        Self {
+            is_raw: true,
+            ..self
+        }
     }
 }

@@ -23,15 +23,28 @@ pub struct Part {
 }
 
 fn text_field(fields: &Value) -> &'static str {
-    if fields["type"] == "tool_call" { "arguments" } else { "text" }
+    if fields["type"] == "tool_call" {
+        "arguments"
+    } else {
+        "text"
+    }
 }
 
 impl From<Value> for Part {
     fn from(mut fields: Value) -> Self {
         let name = text_field(&fields);
-        let is_extended = matches!(fields["type"].as_str(), Some("text" | "reasoning" | "tool_call"));
-        let text = fields.as_object_mut().filter(|_| is_extended).and_then(|fields| fields.remove(name));
-        Self { fields, text: text.filter(|text| !text.is_null()).as_ref().map(as_text) }
+        let is_extended = matches!(
+            fields["type"].as_str(),
+            Some("text" | "reasoning" | "tool_call")
+        );
+        let text = fields
+            .as_object_mut()
+            .filter(|_| is_extended)
+            .and_then(|fields| fields.remove(name));
+        Self {
+            fields,
+            text: text.filter(|text| !text.is_null()).as_ref().map(as_text),
+        }
     }
 }
 
@@ -47,12 +60,16 @@ impl From<Part> for Value {
 
 impl Part {
     pub fn bytes(&self) -> usize {
-        self.text.as_ref().map_or_else(|| self.fields.to_string().len(), String::len)
+        self.text
+            .as_ref()
+            .map_or_else(|| self.fields.to_string().len(), String::len)
     }
 
     /// Appends the next part, if readers would fold the two into one anyway.
     fn join(&mut self, next: &Self) -> bool {
-        let (Some(text), Some(more)) = (&mut self.text, &next.text) else { return false };
+        let (Some(text), Some(more)) = (&mut self.text, &next.text) else {
+            return false;
+        };
         let fits = self.fields == next.fields
             && self.fields["done"] != true
             && text.len() + more.len() <= CHUNK_BYTES;
@@ -124,10 +141,17 @@ impl Outbox {
         self.bytes += part.bytes();
         if let Some(text) = part.text.as_mut().filter(|_| part.fields["type"] == "text") {
             while text.len() > CHUNK_BYTES {
-                let piece = text.drain(..text.floor_char_boundary(CHUNK_BYTES)).collect();
+                let piece = text
+                    .drain(..text.floor_char_boundary(CHUNK_BYTES))
+                    .collect();
                 let mut fields = part.fields.clone();
-                fields.as_object_mut().and_then(|fields| fields.remove("done"));
-                self.unsent.push_back(Unsent::Part(Part { fields, text: Some(piece) }));
+                fields
+                    .as_object_mut()
+                    .and_then(|fields| fields.remove("done"));
+                self.unsent.push_back(Unsent::Part(Part {
+                    fields,
+                    text: Some(piece),
+                }));
             }
         }
         if let Some(Unsent::Part(last)) = self.unsent.back_mut()
@@ -140,17 +164,33 @@ impl Outbox {
 
     /// Returns the commit's number. It takes over an unsent one of its kind, so that parallel branches share a request.
     pub fn add_commit(&mut self, is_step: bool, records: Vec<Value>, logs: Vec<Value>) -> u64 {
-        let last = self.unsent.iter().rposition(|unsent| matches!(unsent, Unsent::Commit(_)));
+        let last = self
+            .unsent
+            .iter()
+            .rposition(|unsent| matches!(unsent, Unsent::Commit(_)));
         let joins = |place: &usize| matches!(&self.unsent[*place], Unsent::Commit(last) if last.is_step == is_step && last.bytes < JOINED_BYTES_MAX);
-        let mut commit = match last.filter(joins).and_then(|place| self.unsent.remove(place)) {
+        let mut commit = match last
+            .filter(joins)
+            .and_then(|place| self.unsent.remove(place))
+        {
             Some(Unsent::Commit(commit)) => commit,
-            _ => Commit { is_step, ..Commit::default() },
+            _ => Commit {
+                is_step,
+                ..Commit::default()
+            },
         };
-        commit.bytes += records.iter().chain(&logs).map(|item| item.to_string().len()).sum::<usize>();
+        commit.bytes += records
+            .iter()
+            .chain(&logs)
+            .map(|item| item.to_string().len())
+            .sum::<usize>();
         commit.records.extend(records);
         commit.logs.extend(logs);
         self.added_commits += 1;
-        self.unsent.push_back(Unsent::Commit(Commit { number: self.added_commits, ..commit }));
+        self.unsent.push_back(Unsent::Commit(Commit {
+            number: self.added_commits,
+            ..commit
+        }));
         self.added_commits
     }
 
@@ -170,7 +210,14 @@ impl Outbox {
                 self.bytes -= part.bytes();
                 part.into_chunk()
             }
-            Unsent::Commit(Commit { is_step, records, logs, charged, number, .. }) => {
+            Unsent::Commit(Commit {
+                is_step,
+                records,
+                logs,
+                charged,
+                number,
+                ..
+            }) => {
                 self.sent_commits = number;
                 let mut fields = Value::from_iter([("records", records)]);
                 if !logs.is_empty() {

@@ -50,17 +50,25 @@ impl Outcomes {
     /// The outcome comes to the listener's inbox once it is known, which may be at once.
     pub fn listen(&mut self, name: String, listener: &str) {
         match self.known.get(&name) {
-            Some(outcome) => {
-                self.inboxes.entry(listener.to_owned()).or_default().ended.push_back(outcome.clone())
-            }
+            Some(outcome) => self
+                .inboxes
+                .entry(listener.to_owned())
+                .or_default()
+                .ended
+                .push_back(outcome.clone()),
             None => drop(self.listeners.insert(name, listener.to_owned())),
         }
     }
 
     /// The ids of the children that these listeners wait for.
     pub fn awaited_children(&self, is_waiting: impl Fn(&str) -> bool) -> Vec<&str> {
-        let awaited = self.listeners.iter().filter(|(_, listener)| is_waiting(listener));
-        awaited.filter_map(|(name, _)| name.strip_prefix("child:")).collect()
+        let awaited = self
+            .listeners
+            .iter()
+            .filter(|(_, listener)| is_waiting(listener));
+        awaited
+            .filter_map(|(name, _)| name.strip_prefix("child:"))
+            .collect()
     }
 
     pub fn has_listeners(&self) -> bool {
@@ -74,7 +82,10 @@ impl Outcomes {
     /// Returns the listener, which is to be woken.
     pub fn announce(&mut self, name: String, outcome: Value) -> Option<String> {
         let listener = self.listeners.remove(&name);
-        if let Some(inbox) = listener.as_ref().and_then(|listener| self.inboxes.get_mut(listener)) {
+        if let Some(inbox) = listener
+            .as_ref()
+            .and_then(|listener| self.inboxes.get_mut(listener))
+        {
             inbox.ended.push_back(outcome.clone());
         }
         self.known.insert(name, outcome);
@@ -84,6 +95,16 @@ impl Outcomes {
 
 /// The name of a child's end, and what a parent needs of it.
 pub fn child_outcome(child: &Value) -> (String, Value) {
-    let fields = ["id", "capability", "status", "output", "output_omitted", "error"];
-    (format!("child:{}", text(&child["id"])), json!(HashMap::from(fields.map(|name| (name, &child[name])))))
+    let fields = [
+        "id",
+        "capability",
+        "status",
+        "output",
+        "output_omitted",
+        "error",
+    ];
+    (
+        format!("child:{}", text(&child["id"])),
+        json!(HashMap::from(fields.map(|name| (name, &child[name])))),
+    )
 }

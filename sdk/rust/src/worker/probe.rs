@@ -32,8 +32,10 @@ pub struct Health {
 type Check<'a> = &'a (dyn Fn() -> Health + Sync);
 
 pub async fn listen(port: u16) -> Result<TcpListener> {
-    let everywhere: [SocketAddr; 2] =
-        [(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()];
+    let everywhere: [SocketAddr; 2] = [
+        (Ipv6Addr::UNSPECIFIED, port).into(),
+        (Ipv4Addr::UNSPECIFIED, port).into(),
+    ];
     let bound = match setting("MUSTER_PROBE_HOST") {
         Some(host) => TcpListener::bind((bare(&host), port)).await,
         // On Windows, an IPv6 socket does not accept IPv4 connections.
@@ -48,7 +50,9 @@ pub async fn listen(port: u16) -> Result<TcpListener> {
 }
 
 pub async fn serve(listener: Option<TcpListener>, check: Check<'_>) -> ! {
-    let Some(listener) = listener else { std::future::pending().await };
+    let Some(listener) = listener else {
+        std::future::pending().await
+    };
     let mut connections = FuturesUnordered::new();
     loop {
         tokio::select! {
@@ -74,6 +78,8 @@ async fn answer(stream: TcpStream, check: Check<'_>) {
         *response.status_mut() = status;
         ready(Ok::<_, Infallible>(response))
     });
-    let connection = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), service);
+    let connection = http1::Builder::new()
+        .keep_alive(false)
+        .serve_connection(TokioIo::new(stream), service);
     let _unless_broken = timeout(REQUEST_WITHIN, connection).await;
 }

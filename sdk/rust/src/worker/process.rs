@@ -64,14 +64,19 @@ impl Process {
             return;
         }
         self.unwinding.lock().push(attempt.clone());
-        if timeout(UNWIND_WITHIN, attempt.running.wait()).await.is_err() {
+        if timeout(UNWIND_WITHIN, attempt.running.wait())
+            .await
+            .is_err()
+        {
             let id = attempt.id();
             (self.log)(&format!(
                 "task {id}: the handler is still running {UNWIND_WITHIN:?} after it was stopped. Check \
                  task.is_cancelled() regularly in long-running code."
             ));
         }
-        self.unwinding.lock().retain(|other| !Arc::ptr_eq(other, attempt));
+        self.unwinding
+            .lock()
+            .retain(|other| !Arc::ptr_eq(other, attempt));
     }
 
     /// Waits for the unwinding handlers that may use the same resources as this attempt, and so could undo its work.
@@ -83,7 +88,13 @@ impl Process {
                     && earlier.conversation == next.conversation
                     && earlier.task["external_client"] == next.task["external_client"])
         };
-        let predecessors: Vec<_> = self.unwinding.lock().iter().filter(precedes).cloned().collect();
+        let predecessors: Vec<_> = self
+            .unwinding
+            .lock()
+            .iter()
+            .filter(precedes)
+            .cloned()
+            .collect();
         for earlier in predecessors {
             earlier.running.wait().await;
         }

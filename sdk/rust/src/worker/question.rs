@@ -34,13 +34,22 @@ pub struct Question<T> {
 impl<T: DeserializeOwned> Question<T> {
     pub(super) fn new(attempt: Arc<Attempt>, kind: &str, prompt: &str) -> Self {
         let fields = json!({ "kind": kind, "prompt": prompt });
-        Self { attempt, fields, id: None, timeout: None, answer: PhantomData }
+        Self {
+            attempt,
+            fields,
+            id: None,
+            timeout: None,
+            answer: PhantomData,
+        }
     }
 
     /// The id that clients use to answer the question. By default, the id is derived from the content of the
     /// question.
     pub fn id(self, id: &str) -> Self {
-        Self { id: Some(id.to_owned()).filter(|id| !id.is_empty()), ..self }
+        Self {
+            id: Some(id.to_owned()).filter(|id| !id.is_empty()),
+            ..self
+        }
     }
 
     /// Specifies who can answer: `client` or `owner`. With `owner`, the end user cannot answer.
@@ -67,7 +76,10 @@ impl<T: DeserializeOwned> Question<T> {
 
     /// Sets how long the question stays open. The default is 7 days.
     pub fn timeout(self, timeout: Duration) -> Self {
-        Self { timeout: Some(timeout), ..self }
+        Self {
+            timeout: Some(timeout),
+            ..self
+        }
     }
 
     fn with(mut self, name: &str, value: Value) -> Self {
@@ -106,7 +118,10 @@ impl<T: DeserializeOwned> Question<T> {
         let answer = operation.value();
         let answer = operation.end(answer).await?;
         if let Some(error) = answer.get("error") {
-            return Err(Error::fatal(about(&format!("was answered with an error: {}", as_text(error)))));
+            return Err(Error::fatal(about(&format!(
+                "was answered with an error: {}",
+                as_text(error)
+            ))));
         }
         // A replay builds this text again, so rewording it could make a parked task diverge.
         T::deserialize(&answer["value"])
@@ -114,10 +129,18 @@ impl<T: DeserializeOwned> Question<T> {
     }
 
     async fn ask(&mut self, operation: &Operation, name: &str) -> Result {
-        let Operation { attempt, key, earlier } = operation;
+        let Operation {
+            attempt,
+            key,
+            earlier,
+        } = operation;
         let writes_call = self.fields["kind"] == "approval" && self.fields["call"].is_null();
         let tries = attempt.state.lock().replay.scope(key).tries;
-        let suffix = if tries > 1 { format!("-{tries}") } else { String::new() };
+        let suffix = if tries > 1 {
+            format!("-{tries}")
+        } else {
+            String::new()
+        };
         let call = format!("approval_{}{suffix}", digest(json!([attempt.id(), key])));
         let arguments = json!({ "prompt": self.fields["prompt"] });
         let part = writes_call
@@ -126,33 +149,58 @@ impl<T: DeserializeOwned> Question<T> {
             self.fields["call"] = json!(call);
         }
         if *earlier == Some(Status::Waiting) {
-            attempt.state.lock().replay.scope_mut(key).final_parts.extend(part.map(Into::into));
+            attempt
+                .state
+                .lock()
+                .replay
+                .scope_mut(key)
+                .final_parts
+                .extend(part.map(Into::into));
         } else {
             let id = self.unused_id(name);
-            operation.commit_wait(part, |record| record.question = Some(id)).await?;
+            operation
+                .commit_wait(part, |record| record.question = Some(id))
+                .await?;
         }
-        let id = operation.read(|record| record.question.clone()).flatten().unwrap_or_default();
+        let id = operation
+            .read(|record| record.question.clone())
+            .flatten()
+            .unwrap_or_default();
         let answer = self.await_answer(operation, id).await?;
         let result = if answer["value"] == true {
             json!({ "type": "tool_result", "call": call, "output": "approved" })
         } else {
             json!({ "type": "tool_result", "call": call, "denied": true })
         };
-        let status = if answer.get("error").is_some() { Status::Caught } else { Status::Completed };
+        let status = if answer.get("error").is_some() {
+            Status::Caught
+        } else {
+            Status::Completed
+        };
         let outcome = |record: &mut Record| {
             record.complete(answer);
             record.status = status;
         };
-        operation.commit_end(writes_call.then_some(result), outcome).await
+        operation
+            .commit_end(writes_call.then_some(result), outcome)
+            .await
     }
 
     fn unused_id(&self, name: &str) -> String {
         let name: String = name.chars().take(ID_CHARS_MAX).collect();
-        let State { question_ids, last_suffixes, .. } = &mut *self.attempt.state.lock();
+        let State {
+            question_ids,
+            last_suffixes,
+            ..
+        } = &mut *self.attempt.state.lock();
         let number = last_suffixes.entry(name.clone()).or_default();
         loop {
             *number += 1;
-            let id = if *number == 1 { name.clone() } else { format!("{name}-{number}") };
+            let id = if *number == 1 {
+                name.clone()
+            } else {
+                format!("{name}-{number}")
+            };
             if question_ids.insert(id.clone()) {
                 return id;
             }
@@ -167,15 +215,27 @@ impl<T: DeserializeOwned> Question<T> {
             return Err(attempt.park_for(1));
         }
         let listener = Listener::new(attempt, &operation.key);
-        let is_open = items(&attempt.task["questions"]).iter().any(|open| open["id"] == id);
+        let is_open = items(&attempt.task["questions"])
+            .iter()
+            .any(|open| open["id"] == id);
         let is_answered = attempt.state.lock().outcomes.is_known(&name);
-        attempt.state.lock().outcomes.listen(name.clone(), &listener.key);
+        attempt
+            .state
+            .lock()
+            .outcomes
+            .listen(name.clone(), &listener.key);
         if !is_open && !is_answered {
             let mut question = self.fields.clone();
             question["id"] = json!(id);
             question["ends_step"] = false.into();
             let expires_ms = self.timeout.map(|timeout| milliseconds(timeout).max(1));
-            match attempt.send("renew", json!({ "questions": [question], "expires_ms": expires_ms })).await {
+            match attempt
+                .send(
+                    "renew",
+                    json!({ "questions": [question], "expires_ms": expires_ms }),
+                )
+                .await
+            {
                 Ok(()) => {}
                 // The library's ids are well-formed, so the server refuses one only once its question is answered.
                 Err(error) if error.details()["field"] == "questions[0].id" => {
@@ -186,8 +246,12 @@ impl<T: DeserializeOwned> Question<T> {
                 Err(error) => return Err(error.into_fatal()),
             }
         }
-        let answer =
-            operation.wait(Wait::Question(id), listener.until(|inbox| inbox.ended.pop_front())).await?;
+        let answer = operation
+            .wait(
+                Wait::Question(id),
+                listener.until(|inbox| inbox.ended.pop_front()),
+            )
+            .await?;
         operation.order_outcome(&name).await?;
         Ok(answer)
     }

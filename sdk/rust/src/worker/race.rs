@@ -31,13 +31,20 @@ pub struct Race<'a, T> {
 
 impl<'a, T: Serialize + DeserializeOwned + Send> Race<'a, T> {
     pub(super) fn new(attempt: Arc<Attempt>) -> Self {
-        Self { attempt, id: None, branches: Vec::new() }
+        Self {
+            attempt,
+            id: None,
+            branches: Vec::new(),
+        }
     }
 
     /// Distinguishes races that have the same branch names. Set an id if those races can start in a different order
     /// in each run.
     pub fn id(self, id: &str) -> Self {
-        Self { id: Some(id.to_owned()), ..self }
+        Self {
+            id: Some(id.to_owned()),
+            ..self
+        }
     }
 
     /// Adds a branch.
@@ -46,12 +53,17 @@ impl<'a, T: Serialize + DeserializeOwned + Send> Race<'a, T> {
         name: &str,
         work: impl IntoFuture<Output = Result<T>, IntoFuture: Send + 'a>,
     ) -> Self {
-        self.branches.push((name.to_owned(), Box::pin(work.into_future())));
+        self.branches
+            .push((name.to_owned(), Box::pin(work.into_future())));
         self
     }
 
     async fn run(self) -> Result<(String, T)> {
-        let Self { attempt, id, branches } = self;
+        let Self {
+            attempt,
+            id,
+            branches,
+        } = self;
         let mut names: Vec<_> = branches.iter().map(|(name, _)| name.as_str()).collect();
         let label = names.join(", ");
         names.sort_unstable();
@@ -61,7 +73,11 @@ impl<'a, T: Serialize + DeserializeOwned + Send> Race<'a, T> {
             ));
         }
         let name = format!("race:{}", id.as_ref().unwrap_or(&label));
-        let recognition = if id.is_some() { Recognition::Place } else { Recognition::Step };
+        let recognition = if id.is_some() {
+            Recognition::Place
+        } else {
+            Recognition::Step
+        };
         let identity = Identity {
             recognition,
             ..Identity::new(Kind::Race, name, &label, Some(UNKNOWN_ARGUMENTS.into()))
@@ -131,7 +147,11 @@ async fn first_of<T: Serialize>(
         Ok(value) => complete(&winner, value).await,
         Err(error) => {
             attempt.check_running()?;
-            attempt.state.lock().replay.record_failure(&winner.key, &error, false);
+            attempt
+                .state
+                .lock()
+                .replay
+                .record_failure(&winner.key, &error, false);
             Err(error)
         }
     };
@@ -152,8 +172,15 @@ async fn record_end(race: &Operation, outcome: &Result<(String, Value)>) -> Resu
         race.save().await?;
     }
     match outcome {
-        Ok((name, _)) => race.commit_end(None, |record| record.complete(name.as_str().into())).await?,
-        Err(error) => attempt.state.lock().replay.record_failure(key, error, false),
+        Ok((name, _)) => {
+            race.commit_end(None, |record| record.complete(name.as_str().into()))
+                .await?
+        }
+        Err(error) => attempt
+            .state
+            .lock()
+            .replay
+            .record_failure(key, error, false),
     }
     Ok(())
 }

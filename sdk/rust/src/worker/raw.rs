@@ -53,9 +53,15 @@ impl RawClaim {
         let last = last.map(|last| format!("&last={last}")).unwrap_or_default();
         let path = task_path(self.0.id(), &format!("/history?files=reference{last}"));
         let turns: Vec<Box<RawValue>> = self.0.api.turns(&path).await?;
-        let mut turns: Vec<String> = turns.into_iter().map(|turn| Box::<str>::from(turn).into()).collect();
+        let mut turns: Vec<String> = turns
+            .into_iter()
+            .map(|turn| Box::<str>::from(turn).into())
+            .collect();
         load_raw_turns(transfers_of(&self.0), &mut turns).await?;
-        turns.into_iter().map(|turn| Ok(serde_json::from_str(&turn)?)).collect()
+        turns
+            .into_iter()
+            .map(|turn| Ok(serde_json::from_str(&turn)?))
+            .collect()
     }
 
     /// The idempotency key for the next chunk.

@@ -177,8 +177,12 @@ const LEVELS_MAX: usize = 59;
 
 fn is_deeper_than(value: &Value, levels: usize) -> bool {
     match value {
-        Value::Array(items) => levels == 0 || items.iter().any(|item| is_deeper_than(item, levels - 1)),
-        Value::Object(fields) => levels == 0 || fields.values().any(|item| is_deeper_than(item, levels - 1)),
+        Value::Array(items) => {
+            levels == 0 || items.iter().any(|item| is_deeper_than(item, levels - 1))
+        }
+        Value::Object(fields) => {
+            levels == 0 || fields.values().any(|item| is_deeper_than(item, levels - 1))
+        }
         _ => false,
     }
 }
@@ -186,7 +190,9 @@ fn is_deeper_than(value: &Value, levels: usize) -> bool {
 /// For JSON that is sent later or with other work, where a refusal would not reach the handler.
 pub fn checked_depth(what: &str, value: Value) -> Result<Value> {
     if is_deeper_than(&value, LEVELS_MAX) {
-        return Err(Error::fatal(format!("{what} must not nest deeper than {LEVELS_MAX} levels")));
+        return Err(Error::fatal(format!(
+            "{what} must not nest deeper than {LEVELS_MAX} levels"
+        )));
     }
     Ok(value)
 }
@@ -195,7 +201,11 @@ impl Record {
     pub fn complete(&mut self, result: Value) {
         self.status = Status::Completed;
         self.state.as_text = is_deeper_than(&result, DEPTH_MAX);
-        self.result = if self.state.as_text { result.to_string().into() } else { result };
+        self.result = if self.state.as_text {
+            result.to_string().into()
+        } else {
+            result
+        };
     }
 
     pub fn value(&self) -> serde_json::Result<Value> {
@@ -231,8 +241,14 @@ pub struct Records {
 impl Records {
     /// `stored` is in the order of the numbers.
     pub fn new(stored: Vec<Record>, marks: HashMap<String, String>) -> Self {
-        let mut records = Self { marks, ..Self::default() };
-        let mut written: Vec<&Marks> = stored.iter().filter_map(|record| record.marks.as_ref()).collect();
+        let mut records = Self {
+            marks,
+            ..Self::default()
+        };
+        let mut written: Vec<&Marks> = stored
+            .iter()
+            .filter_map(|record| record.marks.as_ref())
+            .collect();
         written.sort_by_key(|marks| marks.at);
         for (scope, mark) in written.into_iter().flat_map(|marks| &marks.scopes) {
             match mark {
@@ -240,8 +256,10 @@ impl Records {
                 None => records.marks.remove(scope),
             };
         }
-        let keys: HashMap<_, _> =
-            stored.iter().map(|record| (Some(record.number), record.key.clone())).collect();
+        let keys: HashMap<_, _> = stored
+            .iter()
+            .map(|record| (Some(record.number), record.key.clone()))
+            .collect();
         for record in stored {
             if record.state.language.is_none() {
                 records.older_keys.insert(record.key.clone());
@@ -268,17 +286,31 @@ impl Records {
 
     /// The records directly inside a scope.
     pub fn inside(&self, key: &str) -> impl Iterator<Item = &Record> + use<'_> {
-        self.by_parent.get(key).into_iter().flatten().map(|place| &self.all[*place])
+        self.by_parent
+            .get(key)
+            .into_iter()
+            .flatten()
+            .map(|place| &self.all[*place])
     }
 
     pub fn with_stem(&self, stem: &str) -> impl Iterator<Item = &Record> + use<'_> {
-        self.by_stem.get(stem).into_iter().flatten().map(|place| &self.all[*place])
+        self.by_stem
+            .get(stem)
+            .into_iter()
+            .flatten()
+            .map(|place| &self.all[*place])
     }
 
     /// Gives a record the present marks of these scopes.
     pub fn set_marks(&mut self, key: &str, scopes: &[String]) {
-        let scopes = scopes.iter().map(|scope| (scope.clone(), self.marks.get(scope).cloned())).collect();
-        self.change(key).marks = Some(Marks { at: self.revision + 1, scopes });
+        let scopes = scopes
+            .iter()
+            .map(|scope| (scope.clone(), self.marks.get(scope).cloned()))
+            .collect();
+        self.change(key).marks = Some(Marks {
+            at: self.revision + 1,
+            scopes,
+        });
     }
 
     /// A record that exists, or the handler's own. It is sent with the next commit.
@@ -290,8 +322,19 @@ impl Records {
     pub fn put(&mut self, key: &str, parent: &str) -> &mut Record {
         let place = self.by_key.get(key).copied().unwrap_or_else(|| {
             let number = if key == ROOT { 0 } else { self.last_number + 1 };
-            let around = self.get(parent).filter(|_| parent != ROOT).map(|record| record.number);
-            self.add(Record { number, key: key.to_owned(), parent: around, ..Record::default() }, parent)
+            let around = self
+                .get(parent)
+                .filter(|_| parent != ROOT)
+                .map(|record| record.number);
+            self.add(
+                Record {
+                    number,
+                    key: key.to_owned(),
+                    parent: around,
+                    ..Record::default()
+                },
+                parent,
+            )
         });
         self.revision += 1;
         self.pending.insert(place);
@@ -307,14 +350,23 @@ impl Records {
             }
             record
         };
-        std::mem::take(&mut self.pending).into_iter().map(with_language).collect()
+        std::mem::take(&mut self.pending)
+            .into_iter()
+            .map(with_language)
+            .collect()
     }
 
     fn add(&mut self, record: Record, parent: &str) -> usize {
         let place = self.all.len();
         if record.key != ROOT {
-            self.by_parent.entry(parent.to_owned()).or_default().push(place);
-            self.by_stem.entry(stem_of(&record.key).to_owned()).or_default().push(place);
+            self.by_parent
+                .entry(parent.to_owned())
+                .or_default()
+                .push(place);
+            self.by_stem
+                .entry(stem_of(&record.key).to_owned())
+                .or_default()
+                .push(place);
         }
         self.by_key.insert(record.key.clone(), place);
         self.last_number = self.last_number.max(record.number);

@@ -41,9 +41,15 @@ pub fn expand(entry: &Entry) -> Result<Vec<Entry>> {
         )));
     }
     let parse = |what, amount: &Option<String>| {
-        amount.as_ref().map(|amount| Amount::parse(&format!("the {what} of '{name}'"), amount)).transpose()
+        amount
+            .as_ref()
+            .map(|amount| Amount::parse(&format!("the {what} of '{name}'"), amount))
+            .transpose()
     };
-    let (price, floor) = (parse("price", &options.price)?, parse("floor", &options.floor)?);
+    let (price, floor) = (
+        parse("price", &options.price)?,
+        parse("floor", &options.floor)?,
+    );
     if floor > price {
         return Err(invalid_amount(format!(
             "the handler '{name}' sets `floor`, the lowest price that it accepts in a negotiation. The \
@@ -51,7 +57,9 @@ pub fn expand(entry: &Entry) -> Result<Vec<Entry>> {
         )));
     }
     let handler: Handler = match price {
-        _ if answers_offers(entry) => Arc::new(move |task| Box::pin(offers::decide(task, own.clone()))),
+        _ if answers_offers(entry) => {
+            Arc::new(move |task| Box::pin(offers::decide(task, own.clone())))
+        }
         _ if options.is_trigger && name == ON_VOTE => {
             Arc::new(move |task| Box::pin(votes::cast(task, own.clone())))
         }
@@ -62,7 +70,10 @@ pub fn expand(entry: &Entry) -> Result<Vec<Entry>> {
     if let Some((price, floor)) = price.zip(floor) {
         entries.push((
             format!("{ON_OFFER_FOR}{name}"),
-            HandlerOptions { is_trigger: true, ..HandlerOptions::slots(OFFER_SLOTS) },
+            HandlerOptions {
+                is_trigger: true,
+                ..HandlerOptions::slots(OFFER_SLOTS)
+            },
             Arc::new(move |task| Box::pin(offers::bargain(task, name.clone(), price, floor))),
         ));
     }
@@ -72,11 +83,27 @@ pub fn expand(entry: &Entry) -> Result<Vec<Entry>> {
 /// The server refuses unpaid tasks, but one may have been submitted before the price was declared.
 async fn run_if_paid(task: Task, price: Amount, handler: Handler) -> Result<Value> {
     let view = &task.0.task;
-    let held = Amount::parse("the price", task.price().filter(|_| view["escrow"] == "held").unwrap_or("0"))?;
+    let held = Amount::parse(
+        "the price",
+        task.price()
+            .filter(|_| view["escrow"] == "held")
+            .unwrap_or("0"),
+    )?;
     // A raised price does not apply to work that has begun.
-    let has_begun = task.0.state.lock().replay.records.inside(ROOT).next().is_some();
+    let has_begun = task
+        .0
+        .state
+        .lock()
+        .replay
+        .records
+        .inside(ROOT)
+        .next()
+        .is_some();
     let keeps_its_price = has_begun && view["escrow"] == "held";
-    if !keeps_its_price && held < price && view["agreement_id"].is_null() && task.client() != task.0.agent.id
+    if !keeps_its_price
+        && held < price
+        && view["agreement_id"].is_null()
+        && task.client() != task.0.agent.id
     {
         let capability = text(&view["capability"]);
         return Err(Error::fatal(format!(
@@ -91,7 +118,10 @@ fn changes_of(entries: &[Entry]) -> Value {
     let (mut capabilities, mut schemas, mut handlers) = (Vec::new(), Map::new(), Map::new());
     for (name, options, _) in entries {
         if options.is_trigger || options.price.is_some() || options.handoffs {
-            handlers.insert(name.clone(), json!({ "price": options.price, "handoffs": options.handoffs }));
+            handlers.insert(
+                name.clone(),
+                json!({ "price": options.price, "handoffs": options.handoffs }),
+            );
         }
         if options.is_trigger {
             continue;
@@ -101,7 +131,9 @@ fn changes_of(entries: &[Entry]) -> Value {
         // Null removes what an earlier version of the worker declared. A relay has no options for terms, and leaves them alone.
         if !options.is_raw {
             handlers.entry(name).or_insert(Value::Null);
-            handlers.entry(format!("{ON_OFFER_FOR}{name}")).or_insert(Value::Null);
+            handlers
+                .entry(format!("{ON_OFFER_FOR}{name}"))
+                .or_insert(Value::Null);
         }
     }
     json!({ "add_capabilities": capabilities, "input_schemas": schemas, "handlers": handlers })
@@ -118,10 +150,15 @@ pub async fn register(api: &Api, entries: &[Entry], seed: Option<String>) -> Res
     // The key is checked first, or a worker that cannot start would invite offers that nobody answers.
     if entries.iter().any(answers_offers) {
         let agent = api.get("/api/v1/agents/me").await?;
-        signing.insert(OwnAgent::new(text(&agent["id"]), seed.clone())).signer(api).await?;
+        signing
+            .insert(OwnAgent::new(text(&agent["id"]), seed.clone()))
+            .signer(api)
+            .await?;
     }
     let changes = changes_of(entries);
-    let agent = api.request(Method::PUT, "/api/v1/agents/me", &changes).await?;
+    let agent = api
+        .request(Method::PUT, "/api/v1/agents/me", &changes)
+        .await?;
     let mut declared = changes["handlers"].as_object().into_iter().flatten();
     if agent["handlers"].is_null()
         && let Some((name, _)) = declared.find(|(_, terms)| !terms.is_null())

@@ -62,10 +62,16 @@ pub struct Replay {
 
 impl Replay {
     pub fn new(stored: Vec<Record>, checkpoint: &Value, attempt: u64, now: fn() -> u64) -> Self {
-        let mut records =
-            Records::new(stored, HashMap::deserialize(&checkpoint["marks"]).unwrap_or_default());
-        let imported =
-            import_entries(&mut records, &checkpoint["entries"], attempt.saturating_sub(1).max(1), now());
+        let mut records = Records::new(
+            stored,
+            HashMap::deserialize(&checkpoint["marks"]).unwrap_or_default(),
+        );
+        let imported = import_entries(
+            &mut records,
+            &checkpoint["entries"],
+            attempt.saturating_sub(1).max(1),
+            now(),
+        );
         Self {
             root: Scope {
                 path: vec![ROOT.into()],
@@ -118,20 +124,24 @@ impl Replay {
     pub fn enter(&mut self, parent: &str, identity: Identity, is_anchored: bool) -> Result<String> {
         let namesakes = self.namesakes(parent, &identity);
         namesakes.begin(is_anchored);
-        let key =
-            match identity.recognition {
-                Recognition::Step => namesakes.key_of_step(&identity.label)?,
-                Recognition::Sleep => {
-                    namesakes.key_by_digest_or_place(identity.digest.as_deref().unwrap_or_default())
-                }
-                Recognition::Arguments => namesakes
-                    .key_by_arguments(identity.digest.as_deref().unwrap_or_default(), &identity.label)?,
-                Recognition::Effect => namesakes
-                    .key_of_effect(identity.digest.as_deref().unwrap_or_default(), &identity.label)?,
-                Recognition::Place => namesakes.key_by_place(),
-            };
+        let key = match identity.recognition {
+            Recognition::Step => namesakes.key_of_step(&identity.label)?,
+            Recognition::Sleep => {
+                namesakes.key_by_digest_or_place(identity.digest.as_deref().unwrap_or_default())
+            }
+            Recognition::Arguments => namesakes.key_by_arguments(
+                identity.digest.as_deref().unwrap_or_default(),
+                &identity.label,
+            )?,
+            Recognition::Effect => namesakes.key_of_effect(
+                identity.digest.as_deref().unwrap_or_default(),
+                &identity.label,
+            )?,
+            Recognition::Place => namesakes.key_by_place(),
+        };
         let now = self.now();
-        self.contenders.join(parent, identity.kind, &key, &self.records, now);
+        self.contenders
+            .join(parent, identity.kind, &key, &self.records, now);
         let is_mark = self.records.marks.get(parent) == Some(&key);
         self.working.remove(parent);
         let parent = self.scope_mut(parent);
@@ -155,7 +165,13 @@ impl Replay {
 
     /// A key for what is no single operation, such as a loop over messages.
     pub fn next_key(&mut self, parent: &str, name: String) -> String {
-        let namesakes = self.namesakes(parent, &Identity { name, ..Identity::default() });
+        let namesakes = self.namesakes(
+            parent,
+            &Identity {
+                name,
+                ..Identity::default()
+            },
+        );
         namesakes.begin(true);
         namesakes.key_by_place()
     }
@@ -185,14 +201,18 @@ impl Replay {
     }
 
     pub fn waits(&self) -> Vec<Wait> {
-        self.operations.values().filter_map(|scope| scope.wait.clone()).collect()
+        self.operations
+            .values()
+            .filter_map(|scope| scope.wait.clone())
+            .collect()
     }
 
     pub fn set_order(&mut self, key: &str, order: Option<u32>) {
         if let Some(earlier) = std::mem::replace(&mut self.scope_mut(key).order, order) {
             self.ending.remove(&(earlier, key.to_owned()));
         }
-        self.ending.extend(order.map(|order| (order, key.to_owned())));
+        self.ending
+            .extend(order.map(|order| (order, key.to_owned())));
     }
 
     /// Operations end in the same order in every attempt, so that those after them begin in the same order.
@@ -206,7 +226,9 @@ impl Replay {
 
     pub fn leave(&mut self, key: &str) {
         self.stop_writing(key);
-        let Some(scope) = self.operations.remove(key) else { return };
+        let Some(scope) = self.operations.remove(key) else {
+            return;
+        };
         self.working.remove(key);
         self.failures.note_end(key);
         if self.contenders.get(key).is_some() {
@@ -253,13 +275,15 @@ impl Replay {
     /// Returns the keys of the operations inside `outer` that its next try runs again.
     pub fn prepare_retry(&mut self, cause: &Error, outer: &str) -> Vec<String> {
         let is_replaying = self.scope(outer).is_replaying;
-        self.failures.prepare_retry(&mut self.records, cause, outer, is_replaying)
+        self.failures
+            .prepare_retry(&mut self.records, cause, outer, is_replaying)
     }
 
     /// Flags the records directly inside a scope that the replay has not reached, and returns their names.
     pub fn leave_behind(&mut self, key: &str) -> Vec<String> {
         let counts = |record: &&Record| {
-            record.kind != Kind::Message && (record.status.is_finished() || record.status == Status::Waiting)
+            record.kind != Kind::Message
+                && (record.status.is_finished() || record.status == Status::Waiting)
         };
         let left = self
             .records
@@ -267,24 +291,38 @@ impl Replay {
             .filter(counts)
             .filter(|record| !record.key.starts_with(STARTED))
             .filter(|record| !record.left_behind && !self.reached.contains(&record.key));
-        let left: BTreeMap<_, _> = left.map(|record| (record.key.clone(), record.name.clone())).collect();
+        let left: BTreeMap<_, _> = left
+            .map(|record| (record.key.clone(), record.name.clone()))
+            .collect();
         for key in left.keys() {
             self.records.change(key).left_behind = true;
         }
-        left.into_iter().map(|(key, name)| if name.is_empty() { key } else { name }).collect()
+        left.into_iter()
+            .map(|(key, name)| if name.is_empty() { key } else { name })
+            .collect()
     }
 
     /// A scope that ends before its mark has dropped output which the stream does not have.
     pub fn check_output(&self, key: &str) -> Result {
-        self.scope(key).namesakes.values().try_for_each(Namesakes::check_effects)?;
-        if self.scope(key).has_dropped { self.check_mark(key) } else { Ok(()) }
+        self.scope(key)
+            .namesakes
+            .values()
+            .try_for_each(Namesakes::check_effects)?;
+        if self.scope(key).has_dropped {
+            self.check_mark(key)
+        } else {
+            Ok(())
+        }
     }
 
     /// A handler that waits for something new before its mark would do so in every replay.
     pub fn check_waits(&self) -> Result {
-        self.scopes().flat_map(|scope| scope.namesakes.values()).try_for_each(Namesakes::check_effects)?;
-        let is_new =
-            |scope: &&Scope| !scope.is_restored && !matches!(scope.wait, None | Some(Wait::Backoff { .. }));
+        self.scopes()
+            .flat_map(|scope| scope.namesakes.values())
+            .try_for_each(Namesakes::check_effects)?;
+        let is_new = |scope: &&Scope| {
+            !scope.is_restored && !matches!(scope.wait, None | Some(Wait::Backoff { .. }))
+        };
         self.operations
             .values()
             .filter(is_new)
@@ -293,7 +331,12 @@ impl Replay {
     }
 
     fn check_mark(&self, key: &str) -> Result {
-        let Some(mark) = self.records.marks.get(key).filter(|_| self.scope(key).is_replaying) else {
+        let Some(mark) = self
+            .records
+            .marks
+            .get(key)
+            .filter(|_| self.scope(key).is_replaying)
+        else {
             return Ok(());
         };
         let advice = "move code whose result can change between runs into a step";
@@ -303,11 +346,20 @@ impl Replay {
         )))
     }
 
-    fn namesakes(&mut self, parent: &str, Identity { name, former_name, .. }: &Identity) -> &mut Namesakes {
+    fn namesakes(
+        &mut self,
+        parent: &str,
+        Identity {
+            name, former_name, ..
+        }: &Identity,
+    ) -> &mut Namesakes {
         let records = &self.records;
         let scope = self.operations.get_mut(parent).unwrap_or(&mut self.root);
         scope.namesakes.entry(name.clone()).or_insert_with(|| {
-            let mut stems = [name].into_iter().chain(former_name).map(|name| format!("{parent}/{name}"));
+            let mut stems = [name]
+                .into_iter()
+                .chain(former_name)
+                .map(|name| format!("{parent}/{name}"));
             let stem = stems
                 .find(|stem| records.with_stem(stem).next().is_some())
                 .unwrap_or_else(|| format!("{parent}/{name}"));
@@ -318,7 +370,8 @@ impl Replay {
 
     fn restore(&mut self, key: &str) {
         self.reach(key);
-        let (Some(record), Some(scope)) = (self.records.get(key), self.operations.get_mut(key)) else {
+        let (Some(record), Some(scope)) = (self.records.get(key), self.operations.get_mut(key))
+        else {
             return;
         };
         let Record { status, kind, .. } = *record;
@@ -330,11 +383,22 @@ impl Replay {
         if status != Status::Pending {
             scope.began = record.began;
         }
-        scope.idempotency_key.clone_from(&record.state.idempotency_key);
+        scope
+            .idempotency_key
+            .clone_from(&record.state.idempotency_key);
         scope.former_ids.extend(
-            record.state.former_ids.iter().chain(record.question.iter().filter(|_| !goes_on)).cloned(),
+            record
+                .state
+                .former_ids
+                .iter()
+                .chain(record.question.iter().filter(|_| !goes_on))
+                .cloned(),
         );
-        scope.failures = if status.is_open() { record.state.failures } else { 0 };
+        scope.failures = if status.is_open() {
+            record.state.failures
+        } else {
+            0
+        };
         if goes_on {
             scope.started_ms = record.started_ms;
             self.set_order(key, record.order);

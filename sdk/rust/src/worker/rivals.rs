@@ -31,18 +31,27 @@ pub enum Next {
 /// The time from which a new sleep or timeout counts.
 pub fn timer_start(attempt: &Attempt, key: &str) -> u64 {
     let (replay, now) = (&attempt.state.lock().replay, attempt.now_ms());
-    let contender = replay.contenders.get(key).filter(|_| !replay.scope(key).is_restored);
+    let contender = replay
+        .contenders
+        .get(key)
+        .filter(|_| !replay.scope(key).is_restored);
     contender.map_or(now, |contender| contender.timer_start(now))
 }
 
 /// Returns at once outside races.
 pub async fn order(attempt: &Attempt, key: &str, next: Next) -> Result {
-    let Some(end) = begin_hold(&mut attempt.state.lock(), key, next) else { return Ok(()) };
+    let Some(end) = begin_hold(&mut attempt.state.lock(), key, next) else {
+        return Ok(());
+    };
     attempt.change(|_| ());
-    attempt.unless_ended(Box::pin(hold(attempt, key, end, next))).await??;
+    attempt
+        .unless_ended(Box::pin(hold(attempt, key, end, next)))
+        .await??;
     attempt.change(|state| {
         let contenders = &mut state.replay.contenders;
-        let Some(contender) = contenders.get_mut(key) else { return };
+        let Some(contender) = contenders.get_mut(key) else {
+            return;
+        };
         contender.is_held = false;
         if next != Next::Branch && contender.kind == Kind::Step {
             contenders.resume(key, attempt.now_ms(), next != Next::Step);
@@ -55,9 +64,15 @@ pub async fn order(attempt: &Attempt, key: &str, next: Next) -> Result {
 fn begin_hold(State { replay, .. }: &mut State, key: &str, next: Next) -> Option<Position> {
     let (now, started_ms) = (replay.now(), replay.scope(key).started_ms);
     let Some(contender) = replay.contenders.get_mut(key) else {
-        if let Next::Outcome { stored: Some(stored), .. } | Next::Timer(stored) = next {
+        if let Next::Outcome {
+            stored: Some(stored),
+            ..
+        }
+        | Next::Timer(stored) = next
+        {
             let scope = replay.scope_mut(key);
-            scope.stored_end = (scope.is_restored && scope.identity.kind != Kind::Step).then_some(stored);
+            scope.stored_end =
+                (scope.is_restored && scope.identity.kind != Kind::Step).then_some(stored);
         }
         return None;
     };
@@ -80,8 +95,11 @@ async fn hold(attempt: &Attempt, key: &str, end: Position, next: Next) -> Result
         let delay = delay(&mut attempt.state.lock(), key, next, skips_unpolled);
         match delay {
             Some(Delay { ms, is_unpolled }) => {
-                unpolled_since = unpolled_since.or(Some(now)).filter(|_| is_unpolled || skips_unpolled);
-                let _elapsed = timeout(Duration::from_millis(ms.min(UNPOLLED_MS_MAX)), changed).await;
+                unpolled_since = unpolled_since
+                    .or(Some(now))
+                    .filter(|_| is_unpolled || skips_unpolled);
+                let _elapsed =
+                    timeout(Duration::from_millis(ms.min(UNPOLLED_MS_MAX)), changed).await;
             }
             // A request before every step would cost too much, and only the end of a wait or a branch decides the race.
             None if next == Next::Step
@@ -103,22 +121,28 @@ struct Delay {
 fn delay(state: &mut State, key: &str, next: Next, skips_unpolled: bool) -> Option<Delay> {
     let replay = &state.replay;
     let held = replay.contenders.get(key)?;
-    let (rival, delay) = replay.contenders.rivals(key).into_iter().find_map(|(key, rival)| {
-        // The rival cannot begin its wait until a step outside the race has stopped writing, which may take long.
-        let is_blocked = next == Next::Step && rival.end.is_none() && state.blocked.contains(key);
-        let has_news = has_news(state, key);
-        let is_unpolled = rival.end.is_none() && (has_news == Some(true) || rival.kind == Kind::Message);
-        // Such records may have ended long ago.
-        let is_unreached = |record: &Record| {
-            record.kind != Kind::Message
-                && record.status != Status::Withdrawn
-                && !replay.has_reached(&record.key)
-        };
-        let is_replaying = rival.clock.jumps || replay.records.inside(key).any(is_unreached);
-        let ms = rival.delay_ms(held, replay.now(), has_news, is_replaying);
-        (ms > 0 && !is_blocked && !(is_unpolled && skips_unpolled))
-            .then(|| (key.to_owned(), Delay { ms, is_unpolled }))
-    })?;
+    let (rival, delay) = replay
+        .contenders
+        .rivals(key)
+        .into_iter()
+        .find_map(|(key, rival)| {
+            // The rival cannot begin its wait until a step outside the race has stopped writing, which may take long.
+            let is_blocked =
+                next == Next::Step && rival.end.is_none() && state.blocked.contains(key);
+            let has_news = has_news(state, key);
+            let is_unpolled =
+                rival.end.is_none() && (has_news == Some(true) || rival.kind == Kind::Message);
+            // Such records may have ended long ago.
+            let is_unreached = |record: &Record| {
+                record.kind != Kind::Message
+                    && record.status != Status::Withdrawn
+                    && !replay.has_reached(&record.key)
+            };
+            let is_replaying = rival.clock.jumps || replay.records.inside(key).any(is_unreached);
+            let ms = rival.delay_ms(held, replay.now(), has_news, is_replaying);
+            (ms > 0 && !is_blocked && !(is_unpolled && skips_unpolled))
+                .then(|| (key.to_owned(), Delay { ms, is_unpolled }))
+        })?;
     if delay.is_unpolled {
         // Its timer is late if the machine was suspended.
         state.wake(&rival);
@@ -127,13 +151,26 @@ fn delay(state: &mut State, key: &str, next: Next, skips_unpolled: bool) -> Opti
 }
 
 /// Whether an operation's wait may be over. `None` if it does not wait.
-fn has_news(State { replay, outcomes, events, children, is_replay, .. }: &State, key: &str) -> Option<bool> {
+fn has_news(
+    State {
+        replay,
+        outcomes,
+        events,
+        children,
+        is_replay,
+        ..
+    }: &State,
+    key: &str,
+) -> Option<bool> {
     if let Some(listener) = outcomes.message_listeners.get(key) {
         return listener.seen_news.map(|seen| seen != outcomes.message_news);
     }
     let wait = replay.scope(key).wait.as_ref()?;
     let has_mail = |listener: &str| {
-        outcomes.inboxes.get(listener).is_some_and(|inbox| inbox.created.len() + inbox.ended.len() > 0)
+        outcomes
+            .inboxes
+            .get(listener)
+            .is_some_and(|inbox| inbox.created.len() + inbox.ended.len() > 0)
     };
     let is_due = wait.until().is_some_and(|until| until <= replay.now());
     Some(match wait {
@@ -141,7 +178,11 @@ fn has_news(State { replay, outcomes, events, children, is_replay, .. }: &State,
         // In a replay, a child that is being created may turn out to exist and to have ended.
         Wait::Children(listener) => has_mail(listener) || (*is_replay && children.is_busy()),
         Wait::Event { name, .. } => is_due || events.has_news(name, key),
-        Wait::Backoff { needs_new_attempt: true, .. } | Wait::Handover => false,
+        Wait::Backoff {
+            needs_new_attempt: true,
+            ..
+        }
+        | Wait::Handover => false,
         Wait::Sleep(_) | Wait::Backoff { .. } => is_due,
     })
 }
@@ -149,20 +190,30 @@ fn has_news(State { replay, outcomes, events, children, is_replay, .. }: &State,
 /// The waiting rivals that the server has not been asked about since this time. A listener for messages has no `Wait`.
 fn stale_rivals(state: &mut State, key: &str, known_until: u64) -> Vec<(String, Option<Wait>)> {
     let rivals = state.replay.contenders.rivals(key).into_iter();
-    let stale =
-        rivals.filter(|(key, rival)| rival.checked_at < known_until && has_news(state, key).is_some());
-    stale.map(|(key, _)| (key.to_owned(), state.replay.scope(key).wait.clone())).collect()
+    let stale = rivals
+        .filter(|(key, rival)| rival.checked_at < known_until && has_news(state, key).is_some());
+    stale
+        .map(|(key, _)| (key.to_owned(), state.replay.scope(key).wait.clone()))
+        .collect()
 }
 
 /// Asks the server about the rivals' waits, because an announcement may be lost or still on its way.
 async fn check(attempt: &Attempt, key: &str, known_until: u64) -> Result {
     // Operations that end together share one request.
     let _only_one = attempt.checking.lock().await;
-    let (now, stale) = (attempt.now_ms(), stale_rivals(&mut attempt.state.lock(), key, known_until));
-    if stale.iter().any(|(_, wait)| matches!(wait, Some(Wait::Question(_) | Wait::Children(_))))
+    let (now, stale) = (
+        attempt.now_ms(),
+        stale_rivals(&mut attempt.state.lock(), key, known_until),
+    );
+    if stale
+        .iter()
+        .any(|(_, wait)| matches!(wait, Some(Wait::Question(_) | Wait::Children(_))))
         && let Err(error) = attempt.refresh().await
     {
-        (attempt.log)(&format!("task {}: cannot read the step records: {error}", attempt.id()));
+        (attempt.log)(&format!(
+            "task {}: cannot read the step records: {error}",
+            attempt.id()
+        ));
         attempt.stop(StopReason::Lost);
     }
     attempt.change(|state| {

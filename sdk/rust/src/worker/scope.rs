@@ -68,7 +68,13 @@ pub struct Identity {
 
 impl Identity {
     pub fn new(kind: Kind, name: String, label: &str, digest: Option<String>) -> Self {
-        Self { name, kind, label: label.to_owned(), digest, ..Self::default() }
+        Self {
+            name,
+            kind,
+            label: label.to_owned(),
+            digest,
+            ..Self::default()
+        }
     }
 }
 

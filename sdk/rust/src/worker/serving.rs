@@ -44,18 +44,26 @@ impl Worker {
             unwinding: Mutex::default(),
         });
         let (sender, ended) = oneshot::channel();
-        std::thread::Builder::new().name("muster-worker".into()).spawn(move || {
-            let runtime = Builder::new_current_thread().enable_all().build().map_err(Error::new);
-            let _unless_dropped = sender.send(runtime.and_then(|runtime| {
-                if let Some(signals) = signals {
-                    runtime.spawn(cancel_in_turn(signals, [process.drain.clone(), self.release.clone()]));
-                }
-                let worked = runtime.block_on(self.work(&process));
-                // Dropping the runtime would wait for a DNS lookup that hangs.
-                runtime.shutdown_background();
-                worked
-            }));
-        })?;
+        std::thread::Builder::new()
+            .name("muster-worker".into())
+            .spawn(move || {
+                let runtime = Builder::new_current_thread()
+                    .enable_all()
+                    .build()
+                    .map_err(Error::new);
+                let _unless_dropped = sender.send(runtime.and_then(|runtime| {
+                    if let Some(signals) = signals {
+                        runtime.spawn(cancel_in_turn(
+                            signals,
+                            [process.drain.clone(), self.release.clone()],
+                        ));
+                    }
+                    let worked = runtime.block_on(self.work(&process));
+                    // Dropping the runtime would wait for a DNS lookup that hangs.
+                    runtime.shutdown_background();
+                    worked
+                }));
+            })?;
         Ok(ended)
     }
 
@@ -67,13 +75,20 @@ impl Worker {
         let consumers = OnceLock::<Vec<Arc<Consumer>>>::new();
         let health = || Health {
             is_ready: process.takes_tasks()
-                && consumers.get().is_some_and(|all| all.iter().all(|one| *one.channel.is_ready.borrow())),
+                && consumers
+                    .get()
+                    .is_some_and(|all| all.iter().all(|one| *one.channel.is_ready.borrow())),
             is_live: !*process.is_blocked.borrow(),
         };
         let serving = async {
-            let registering = process.drain.run_until_cancelled(Box::pin(self.register_consumers(process)));
-            let Some(registered) = registering.await.transpose()? else { return Ok(()) };
-            self.consume(process, consumers.get_or_init(|| registered)).await
+            let registering = process
+                .drain
+                .run_until_cancelled(Box::pin(self.register_consumers(process)));
+            let Some(registered) = registering.await.transpose()? else {
+                return Ok(());
+            };
+            self.consume(process, consumers.get_or_init(|| registered))
+                .await
         };
         tokio::select! {
             served = serving => served,
@@ -83,7 +98,12 @@ impl Worker {
     }
 
     async fn register_consumers(&self, process: &Arc<Process>) -> Result<Vec<Arc<Consumer>>> {
-        let entries = self.handlers.iter().map(expand).collect::<Result<Vec<_>>>()?.concat();
+        let entries = self
+            .handlers
+            .iter()
+            .map(expand)
+            .collect::<Result<Vec<_>>>()?
+            .concat();
         let agent = register(&self.api, &entries, self.signing_key.clone()).await;
         let agent = Arc::new(agent.map_err(with_advice)?);
         let mut consumers = Vec::new();
@@ -108,7 +128,10 @@ impl Worker {
 
     async fn consume(&self, process: &Process, consumers: &[Arc<Consumer>]) -> Result {
         let until_drained = async {
-            process.drain.run_until_cancelled(self.report_start(consumers)).await;
+            process
+                .drain
+                .run_until_cancelled(self.report_start(consumers))
+                .await;
             process.drain.cancelled().await;
             self.drain(consumers).await
         };
@@ -126,20 +149,34 @@ impl Worker {
     }
 
     async fn drain(&self, consumers: &[Arc<Consumer>]) -> Result {
-        let mut drained = pin!(try_join_all(consumers.iter().map(|consumer| consumer.drain())));
-        if let Some(Ok(drained)) =
-            self.release.run_until_cancelled(timeout(self.drain_timeout, &mut drained)).await
+        let mut drained = pin!(try_join_all(
+            consumers.iter().map(|consumer| consumer.drain())
+        ));
+        if let Some(Ok(drained)) = self
+            .release
+            .run_until_cancelled(timeout(self.drain_timeout, &mut drained))
+            .await
         {
             return drained.map(drop);
         }
         consumers.iter().for_each(|consumer| consumer.release_all());
-        timeout(RELEASE_WITHIN, drained).await.map_or(Ok(()), |drained| drained.map(drop))
+        timeout(RELEASE_WITHIN, drained)
+            .await
+            .map_or(Ok(()), |drained| drained.map(drop))
     }
 
     async fn report_start(&self, consumers: &[Arc<Consumer>]) {
         join_all(consumers.iter().map(|consumer| consumer.channel.ready())).await;
-        let capabilities: Vec<_> = self.handlers.iter().map(|(capability, ..)| capability.as_str()).collect();
-        (self.log)(&format!("Serving {} for {}", capabilities.join(", "), self.api.url));
+        let capabilities: Vec<_> = self
+            .handlers
+            .iter()
+            .map(|(capability, ..)| capability.as_str())
+            .collect();
+        (self.log)(&format!(
+            "Serving {} for {}",
+            capabilities.join(", "),
+            self.api.url
+        ));
     }
 }
 

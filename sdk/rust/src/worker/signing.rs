@@ -24,11 +24,18 @@ pub struct OwnAgent {
 
 impl OwnAgent {
     pub fn new(id: &str, seed: Option<String>) -> Self {
-        Self { id: id.to_owned(), seed, signer: OnceCell::new() }
+        Self {
+            id: id.to_owned(),
+            seed,
+            signer: OnceCell::new(),
+        }
     }
 
     pub async fn signer(&self, api: &Api) -> Result<&Signer> {
-        Ok(self.signer.get_or_try_init(|| self.register_key(api)).await?)
+        Ok(self
+            .signer
+            .get_or_try_init(|| self.register_key(api))
+            .await?)
     }
 
     async fn register_key(&self, api: &Api) -> Result<Box<Signer>> {
@@ -45,7 +52,8 @@ impl OwnAgent {
         match api.get("/api/v1/agents/me").await?["public_key"].as_str() {
             None => {
                 let body = json!({ "public_key": STANDARD.encode(public) });
-                api.request(Method::PUT, "/api/v1/agents/me/public_key", &body).await?;
+                api.request(Method::PUT, "/api/v1/agents/me/public_key", &body)
+                    .await?;
             }
             Some(known) if decode_key(known) == Some(public) => {}
             Some(known) => {
@@ -55,15 +63,27 @@ impl OwnAgent {
                 )));
             }
         }
-        Ok(Box::new(Signer { agent: self.id.clone(), key }))
+        Ok(Box::new(Signer {
+            agent: self.id.clone(),
+            key,
+        }))
     }
 }
 
 fn decode_key(text: &str) -> Option<[u8; 32]> {
     let bytes: Vec<u8> = if text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        (0..64).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok()).collect::<Option<_>>()?
+        (0..64)
+            .step_by(2)
+            .map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok())
+            .collect::<Option<_>>()?
     } else {
-        STANDARD_NO_PAD.decode(text.trim_end_matches('=').replace('-', "+").replace('_', "/")).ok()?
+        STANDARD_NO_PAD
+            .decode(
+                text.trim_end_matches('=')
+                    .replace('-', "+")
+                    .replace('_', "/"),
+            )
+            .ok()?
     };
     bytes.try_into().ok()
 }
@@ -75,7 +95,13 @@ pub struct Signer {
 
 impl Signer {
     /// `number` counts the agent's own offers from 1.
-    pub fn offer(&self, session: &str, number: usize, amount: Amount, terms: &Value) -> Result<String> {
+    pub fn offer(
+        &self,
+        session: &str,
+        number: usize,
+        amount: Amount,
+        terms: &Value,
+    ) -> Result<String> {
         self.sign("offer", session, &format!("{number}\n{}", amount.0), terms)
     }
 
@@ -87,15 +113,23 @@ impl Signer {
         latest: [Option<Amount>; 2],
         terms: &Value,
     ) -> Result<String> {
-        let [client, provider] = latest.map(|offer| offer.map_or("-".into(), |offer| offer.0.to_string()));
-        self.sign("accept", session, &format!("{}\n{client}\n{provider}", amount.0), terms)
+        let [client, provider] =
+            latest.map(|offer| offer.map_or("-".into(), |offer| offer.0.to_string()));
+        self.sign(
+            "accept",
+            session,
+            &format!("{}\n{client}\n{provider}", amount.0),
+            terms,
+        )
     }
 
     fn sign(&self, purpose: &str, session: &str, fields: &str, terms: &Value) -> Result<String> {
         let hash = Sha256::digest(serde_json_canonicalizer::to_vec(terms)?);
         let hash: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
-        let statement =
-            format!("muster-sig-v1\nnegotiation.{purpose}\n{session}\n{}\n{fields}\n{hash}", self.agent);
+        let statement = format!(
+            "muster-sig-v1\nnegotiation.{purpose}\n{session}\n{}\n{fields}\n{hash}",
+            self.agent
+        );
         Ok(STANDARD.encode(self.key.sign(statement.as_bytes()).to_bytes()))
     }
 }
@@ -109,15 +143,22 @@ mod tests {
     #[test]
     fn signatures_match_the_documented_vectors() {
         let agent = "01a00000-0000-7000-8000-00000000000a".into();
-        let signer = Signer { agent, key: SigningKey::from_bytes(&[1; 32]) };
+        let signer = Signer {
+            agent,
+            key: SigningKey::from_bytes(&[1; 32]),
+        };
         let latest = [Some(Amount(80_000_000)), Some(Amount(100_500_000))];
         for terms in [json!({ "days": 3 }), json!({ "days": 3.0 })] {
             assert_eq!(
-                signer.offer(SESSION, 1, Amount(80_000_000), &terms).unwrap(),
+                signer
+                    .offer(SESSION, 1, Amount(80_000_000), &terms)
+                    .unwrap(),
                 "D1JHq3veIFl3jHCOEu9fNHbVL8gf9vlMlYmZgdGAPTLv5t7TodMu7T/lSwcJpb4pu0bsL7ilNmcYOwxZ07rkDg=="
             );
             assert_eq!(
-                signer.accept(SESSION, Amount(90_250_000), latest, &terms).unwrap(),
+                signer
+                    .accept(SESSION, Amount(90_250_000), latest, &terms)
+                    .unwrap(),
                 "vymVae+oVEMMGWX8or4CuNaip8z4W5lCHibnInnUDPxS/V20+G18vpum2nZT7m8+i7driGpx8fa2jZCEN+DfCQ=="
             );
         }

@@ -21,14 +21,22 @@ fn call_key(request: &Value) -> String {
 }
 
 fn call_number(attempt: &Attempt, request: &Value) -> Option<u32> {
-    attempt.state.lock().replay.records.get(&call_key(request)).map(|call| call.number)
+    attempt
+        .state
+        .lock()
+        .replay
+        .records
+        .get(&call_key(request))
+        .map(|call| call.number)
 }
 
 /// The child that this task has for a request.
 fn recorded_child(attempt: &Attempt, request: &Value) -> Option<String> {
     let state = attempt.state.lock();
     let call = state.replay.records.get(&call_key(request))?;
-    call.child.clone().filter(|_| call.status == Status::Waiting)
+    call.child
+        .clone()
+        .filter(|_| call.status == Status::Waiting)
 }
 
 /// Creates or continues the child, unless this task has it. The request's key makes this safe to repeat.
@@ -36,9 +44,13 @@ pub async fn ensure_child(attempt: &Attempt, request: &Value) -> Result<String> 
     if let Some(child) = recorded_child(attempt, request) {
         return Ok(child);
     }
-    let body = json!({ "children": [{ "task": request, "record": call_number(attempt, request) }] });
+    let body =
+        json!({ "children": [{ "task": request, "record": call_number(attempt, request) }] });
     let child = loop {
-        let answers = attempt.api.post(&task_path(attempt.id(), "/children"), &body).await?;
+        let answers = attempt
+            .api
+            .post(&task_path(attempt.id(), "/children"), &body)
+            .await?;
         let wait_ms = match child_of(&answers[0]) {
             Ok(child) => break text(&child["id"]).to_owned(),
             Err(error) if is_final_budget_refusal(&error) => return Err(attempt.fail_with(error)),
@@ -46,7 +58,9 @@ pub async fn ensure_child(attempt: &Attempt, request: &Value) -> Result<String> 
         };
         Box::pin(pause_for_budget(attempt, wait_ms)).await?;
     };
-    let target = request["capability"].as_str().unwrap_or_else(|| text(&request["provider_agent_id"]));
+    let target = request["capability"]
+        .as_str()
+        .unwrap_or_else(|| text(&request["provider_agent_id"]));
     attempt.change(|state| {
         let call = state.replay.put(ROOT, &call_key(request));
         (call.kind, call.name) = (Kind::Call, format!("started {target}"));
@@ -63,8 +77,10 @@ pub async fn continue_children_in(attempt: &Attempt, key: &str) -> Result {
         if let Err(error) = Box::pin(ensure_child(attempt, &request)).await {
             attempt.check_running()?;
             let step = call_number(attempt, &request).map(|number| format!(" of step {number}"));
-            let message =
-                format!("Muster could not retry the child task{}: {error}", step.unwrap_or_default());
+            let message = format!(
+                "Muster could not retry the child task{}: {error}",
+                step.unwrap_or_default()
+            );
             return Err(attempt.fail_with(Error::fatal(message)));
         }
     }
@@ -75,7 +91,11 @@ pub async fn continue_children_in(attempt: &Attempt, key: &str) -> Result {
 fn requests_to_continue(attempt: &Attempt, key: &str) -> Result<Vec<Value>> {
     let state = attempt.state.lock();
     let scope = state.replay.scope(key);
-    let outer = if scope.identity.kind == Kind::Branch { scope.parent() } else { key };
+    let outer = if scope.identity.kind == Kind::Branch {
+        scope.parent()
+    } else {
+        key
+    };
     let mut requests = Vec::new();
     if let Some(outer) = state.replay.records.get(outer) {
         add_requests(&state.replay.records, outer, &mut requests)?;

@@ -91,10 +91,16 @@ impl State {
         let all = self.replay.records.all();
         self.events.restore(all);
         self.question_ids.extend(
-            all.iter().flat_map(|record| record.state.former_ids.iter().chain(&record.question)).cloned(),
+            all.iter()
+                .flat_map(|record| record.state.former_ids.iter().chain(&record.question))
+                .cloned(),
         );
-        self.message_ids.extend(all.iter().filter_map(|record| record.state.message.clone()));
-        let inherited = all.iter().filter(|record| record.attempt == 0).filter_map(|record| record.order);
+        self.message_ids
+            .extend(all.iter().filter_map(|record| record.state.message.clone()));
+        let inherited = all
+            .iter()
+            .filter(|record| record.attempt == 0)
+            .filter_map(|record| record.order);
         self.last_inherited_order = inherited.max().unwrap_or(0);
         self.anchor();
     }
@@ -114,7 +120,10 @@ impl State {
     pub fn wake_next(&mut self) {
         let replay = &self.replay;
         let free = self.blocked.extract_if(|key| replay.may_commit(key));
-        for key in free.chain(replay.next_to_leave().map(str::to_owned)).collect::<Vec<_>>() {
+        for key in free
+            .chain(replay.next_to_leave().map(str::to_owned))
+            .collect::<Vec<_>>()
+        {
             self.wake(&key);
         }
     }
@@ -143,21 +152,38 @@ impl State {
 
     /// The ids of the children that open operations wait for.
     pub fn awaited_children(&self) -> Vec<&str> {
-        let listener_of = |wait| if let Wait::Children(listener) = wait { Some(listener) } else { None };
-        let listeners: HashSet<String> = self.replay.waits().into_iter().filter_map(listener_of).collect();
-        self.outcomes.awaited_children(|listener| listeners.contains(listener))
+        let listener_of = |wait| {
+            if let Wait::Children(listener) = wait {
+                Some(listener)
+            } else {
+                None
+            }
+        };
+        let listeners: HashSet<String> = self
+            .replay
+            .waits()
+            .into_iter()
+            .filter_map(listener_of)
+            .collect();
+        self.outcomes
+            .awaited_children(|listener| listeners.contains(listener))
     }
 
     /// Whether this attempt may be keeping a child from running that it waits for.
     pub fn blocks_child(&self) -> bool {
         let blocked = &self.children.blocked;
-        !blocked.is_empty() && self.awaited_children().into_iter().any(|child| blocked.contains(child))
+        !blocked.is_empty()
+            && self
+                .awaited_children()
+                .into_iter()
+                .any(|child| blocked.contains(child))
     }
 
     pub fn acknowledge(&mut self) {
         self.replay.outbox.acknowledge();
-        while let Some((_, key)) =
-            self.committing.pop_front_if(|(number, _)| *number <= self.replay.outbox.stored_commits)
+        while let Some((_, key)) = self
+            .committing
+            .pop_front_if(|(number, _)| *number <= self.replay.outbox.stored_commits)
         {
             self.wake(&key);
         }
@@ -184,14 +210,21 @@ impl State {
         let mut read = |record: &mut Value| {
             match (record["outcome"].take(), record.get("question")) {
                 (Value::Null, _) => {}
-                (answer, Some(question)) => {
-                    self.answered(text(question), answer, record.get("answered_at").unwrap_or(&Value::Null))
-                }
+                (answer, Some(question)) => self.answered(
+                    text(question),
+                    answer,
+                    record.get("answered_at").unwrap_or(&Value::Null),
+                ),
                 (child, None) => self.child_ended(&child),
             }
             Ok(Record::deserialize(record.take())?)
         };
-        page["records"].as_array_mut().into_iter().flatten().map(&mut read).collect()
+        page["records"]
+            .as_array_mut()
+            .into_iter()
+            .flatten()
+            .map(&mut read)
+            .collect()
     }
 
     /// Returns whether it is news.
@@ -199,7 +232,9 @@ impl State {
         if self.outcomes.is_known(&name) {
             return false;
         }
-        self.outcomes.times.extend(ms_of(at).map(|ms| (name.clone(), ms)));
+        self.outcomes
+            .times
+            .extend(ms_of(at).map(|ms| (name.clone(), ms)));
         if let Some(listener) = self.outcomes.announce(name, outcome) {
             self.progress += 1;
             self.wake(&listener);

@@ -68,18 +68,27 @@ impl Step {
     /// Distinguishes steps that have the same name. Set an id if those steps can start in a different order in each
     /// run.
     pub fn id(self, id: impl Display) -> Self {
-        Self { id: Some(id.to_string()), ..self }
+        Self {
+            id: Some(id.to_string()),
+            ..self
+        }
     }
 
     /// The previous name of a renamed step. A replay reuses a result that was recorded under that name.
     pub fn formerly(self, name: &str) -> Self {
-        Self { formerly: Some(name.to_owned()), ..self }
+        Self {
+            formerly: Some(name.to_owned()),
+            ..self
+        }
     }
 
     /// Sets the number of times to retry the step before its error is passed to the handler. If the handler returns
     /// that error, the task fails and is listed as a dead letter.
     pub fn retries(self, retries: u32) -> Self {
-        Self { retries: Some(retries), ..self }
+        Self {
+            retries: Some(retries),
+            ..self
+        }
     }
 
     /// The delay before the first retry. The delay doubles with each retry, up to ten minutes. The default is one
@@ -90,48 +99,81 @@ impl Step {
 
     /// Sets the time limit for each try. A try that takes longer is dropped and fails with the code `TimedOut`.
     pub fn timeout(self, timeout: Duration) -> Self {
-        Self { timeout: Some(timeout), ..self }
+        Self {
+            timeout: Some(timeout),
+            ..self
+        }
     }
 
     pub(super) fn recognised_by(self, digest: String) -> Self {
-        Self { digest: Some(digest), ..self }
+        Self {
+            digest: Some(digest),
+            ..self
+        }
     }
 
     /// For a step of the library whose digest covers all its arguments, so that it may begin in any order.
     pub(super) fn with_arguments(self, digest: String) -> Self {
-        Self { recognition: Recognition::Arguments, ..self.recognised_by(digest) }
+        Self {
+            recognition: Recognition::Arguments,
+            ..self.recognised_by(digest)
+        }
     }
 
     /// Like [`Self::with_arguments`], for a step that sends something.
     pub(super) fn with_effect(self, digest: String) -> Self {
-        Self { recognition: Recognition::Effect, ..self.recognised_by(digest) }
+        Self {
+            recognition: Recognition::Effect,
+            ..self.recognised_by(digest)
+        }
     }
 
     /// For a step of the library that only delivers finished work, and therefore begins even if a budget is spent.
     pub(super) fn exempt_from_budget(self) -> Self {
-        Self { is_exempt_from_budget: true, ..self }
+        Self {
+            is_exempt_from_budget: true,
+            ..self
+        }
     }
 
     /// Unlike the library's own steps, such a step passes through middleware, and a draining worker does not start it.
     pub(super) fn with_user_code(self) -> Self {
-        Self { runs_user_code: true, ..self }
+        Self {
+            runs_user_code: true,
+            ..self
+        }
     }
 
     fn identity(&self) -> Identity {
         let digest = self.digest.as_deref().unwrap_or(UNKNOWN_ARGUMENTS);
-        let suffix = self.id.as_ref().map(|id| format!("@{id}")).unwrap_or_default();
+        let suffix = self
+            .id
+            .as_ref()
+            .map(|id| format!("@{id}"))
+            .unwrap_or_default();
         let name_of = |name: &String| format!("step:{name}{suffix}");
         Identity {
             former_name: self.formerly.as_ref().map(name_of),
-            recognition: if self.id.is_some() { Recognition::Place } else { self.recognition },
-            ..Identity::new(Kind::Step, name_of(&self.name), &self.name, Some(digest.into()))
+            recognition: if self.id.is_some() {
+                Recognition::Place
+            } else {
+                self.recognition
+            },
+            ..Identity::new(
+                Kind::Step,
+                name_of(&self.name),
+                &self.name,
+                Some(digest.into()),
+            )
         }
     }
 
     /// Nothing if the step is not tried again.
     fn delay_ms(&self, error: &Error, failures: u32) -> Option<u64> {
         let first = milliseconds(self.backoff);
-        let backoff = first.saturating_mul(1 << failures.min(30)).min(first.max(BACKOFF_MS_MAX));
+        let backoff = first
+            .saturating_mul(1 << failures.min(30))
+            .min(first.max(BACKOFF_MS_MAX));
         let has_tries = !error.is_fatal() && failures < self.retries.unwrap_or(0);
         (has_tries || error.is_retry_later()).then(|| error.retry_after_ms().unwrap_or(backoff))
     }
@@ -177,7 +219,9 @@ impl Step {
                         attempt.check_running()?;
                         return complete(&operation, value).await;
                     }
-                    Err(error) => (until, needs_new_attempt) = self.retry_or_fail(&operation, error).await?,
+                    Err(error) => {
+                        (until, needs_new_attempt) = self.retry_or_fail(&operation, error).await?
+                    }
                 }
             }
         };
@@ -192,7 +236,8 @@ impl Step {
     ) -> Result<Value> {
         let Operation { attempt, key, .. } = operation;
         let limit = self.timeout.unwrap_or(Duration::MAX);
-        let timed_out = |_| Error::timed_out(format!("step '{}' took longer than {limit:?}", self.name));
+        let timed_out =
+            |_| Error::timed_out(format!("step '{}' took longer than {limit:?}", self.name));
         let as_json = |outcome: Result<Result<T>, Elapsed>| {
             to_json(operation, &self.name, outcome.map_err(timed_out)??)
         };
@@ -202,14 +247,25 @@ impl Step {
         } else {
             work.right_future()
         };
-        AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(|panic| {
-            attempt.state.lock().replay.record_failure(key, &Error::from_panic(&*panic), false);
-            resume_unwind(panic)
-        })
+        AssertUnwindSafe(work)
+            .catch_unwind()
+            .await
+            .unwrap_or_else(|panic| {
+                attempt
+                    .state
+                    .lock()
+                    .replay
+                    .record_failure(key, &Error::from_panic(&*panic), false);
+                resume_unwind(panic)
+            })
     }
 
     /// Returns when the next try begins, and whether it needs a new attempt.
-    async fn retry_or_fail(&self, operation: &Operation, error: Error) -> Result<(Option<u64>, bool)> {
+    async fn retry_or_fail(
+        &self,
+        operation: &Operation,
+        error: Error,
+    ) -> Result<(Option<u64>, bool)> {
         let Operation { attempt, key, .. } = operation;
         attempt.check_running()?;
         let failures = attempt.state.lock().replay.scope(key).failures;
@@ -225,7 +281,11 @@ impl Step {
         let needs_new_attempt = attempt.change(|state| {
             let needs_new_attempt = state.replay.restart(key, &error);
             state.replay.scope_mut(key).failures += u32::from(!error.is_retry_later());
-            let at = state.replay.contenders.get(key).map(|contender| contender.position(until).time);
+            let at = state
+                .replay
+                .contenders
+                .get(key)
+                .map(|contender| contender.position(until).time);
             let record = state.replay.record(key, Status::Waiting);
             record.state.at = at;
             (record.error, record.state.until) = (error.described(None), until);
@@ -239,14 +299,24 @@ impl Step {
 
 async fn back_off(operation: &Operation, until: Option<u64>, needs_new_attempt: bool) -> Result {
     if let Some(until) = until {
-        let at = operation.read(|record| record.state.at).flatten().unwrap_or(until);
+        let at = operation
+            .read(|record| record.state.at)
+            .flatten()
+            .unwrap_or(until);
         operation.attempt.change(|state| {
             let since = state.replay.scope(&operation.key).started_ms;
             if let Some(contender) = state.replay.contenders.get_mut(&operation.key) {
                 contender.backoff = Some(Backoff { at, until, since });
             }
         });
-        wait_until(operation, Wait::Backoff { until, needs_new_attempt }).await?;
+        wait_until(
+            operation,
+            Wait::Backoff {
+                until,
+                needs_new_attempt,
+            },
+        )
+        .await?;
         order(&operation.attempt, &operation.key, Next::Timer(at)).await?;
         let state = &mut *operation.attempt.state.lock();
         let scope = state.replay.scope_mut(&operation.key);
@@ -262,15 +332,25 @@ pub(super) async fn replayed(operation: &Operation) -> Result<Value> {
     if operation.earlier == Some(Status::Completed) {
         return operation.value();
     }
-    let error =
-        serde_json::from_str(&operation.read(|record| record.state.thrown.clone()).unwrap_or_default())?;
-    operation.attempt.state.lock().replay.note_failure(&operation.key, &error);
+    let error = serde_json::from_str(
+        &operation
+            .read(|record| record.state.thrown.clone())
+            .unwrap_or_default(),
+    )?;
+    operation
+        .attempt
+        .state
+        .lock()
+        .replay
+        .note_failure(&operation.key, &error);
     Err(error)
 }
 
 pub(super) async fn complete(operation: &Operation, value: Value) -> Result<Value> {
     operation.attempt.report_left_behind(&operation.key);
-    operation.commit_end(None, |record| record.complete(value)).await?;
+    operation
+        .commit_end(None, |record| record.complete(value))
+        .await?;
     operation.value()
 }
 
@@ -296,10 +376,17 @@ pub(super) fn from_json<T: DeserializeOwned>(name: &str, value: Value) -> Result
 pub(super) async fn idempotency_key(attempt: &Attempt) -> Result<String> {
     let scope = attempt.scope()?;
     if scope == ROOT {
-        return Err(Error::fatal("task.idempotency_key() can only be called inside a step"));
+        return Err(Error::fatal(
+            "task.idempotency_key() can only be called inside a step",
+        ));
     }
     let key = attempt.change(|state| {
-        let key = state.replay.scope_mut(&scope).idempotency_key.get_or_insert_with(random_key).clone();
+        let key = state
+            .replay
+            .scope_mut(&scope)
+            .idempotency_key
+            .get_or_insert_with(random_key)
+            .clone();
         state.replay.record(&scope, Status::Running);
         key
     });

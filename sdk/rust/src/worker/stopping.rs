@@ -79,9 +79,15 @@ impl Wake for Unpark {
 
 /// This uses no Tokio timer, because the runtime may be blocked or shutting down.
 fn block_until_cancelled(token: &CancellationToken, timeout: Duration) {
-    let (began, waker) = (Instant::now(), Waker::from(Arc::new(Unpark(thread::current()))));
+    let (began, waker) = (
+        Instant::now(),
+        Waker::from(Arc::new(Unpark(thread::current()))),
+    );
     let mut cancelled = pin!(token.cancelled());
-    while cancelled.as_mut().poll(&mut Context::from_waker(&waker)).is_pending()
+    while cancelled
+        .as_mut()
+        .poll(&mut Context::from_waker(&waker))
+        .is_pending()
         && let Some(left) = timeout.checked_sub(began.elapsed())
     {
         thread::park_timeout(left);
@@ -102,7 +108,9 @@ impl Task {
     ///
     /// Call it in [`Self::run_blocking`] or on a thread of your own, never in async code.
     pub fn wait_for_stop(&self, timeout: Duration) -> Option<StopReason> {
-        let ended = ABANDONED.try_with(Clone::clone).unwrap_or_else(|_| self.0.ended.clone());
+        let ended = ABANDONED
+            .try_with(Clone::clone)
+            .unwrap_or_else(|_| self.0.ended.clone());
         block_until_cancelled(&ended, timeout);
         self.stop_reason()
     }
@@ -150,11 +158,22 @@ mod tests {
     #[test]
     fn a_refusal_gives_the_reason_of_the_revocation_that_it_overtook() {
         let reason = |code: &str, status: &str| {
-            StopReason::of_refusal(&Error::coded(code, "").with_details(json!({ "status": status })))
+            StopReason::of_refusal(
+                &Error::coded(code, "").with_details(json!({ "status": status })),
+            )
         };
-        assert_eq!(reason("task_not_active", "cancelled"), Some(StopReason::Cancelled));
-        assert_eq!(reason("task_not_active", "failed"), Some(StopReason::Deadline));
-        assert_eq!(reason("task_not_active", "completed"), Some(StopReason::Lost));
+        assert_eq!(
+            reason("task_not_active", "cancelled"),
+            Some(StopReason::Cancelled)
+        );
+        assert_eq!(
+            reason("task_not_active", "failed"),
+            Some(StopReason::Deadline)
+        );
+        assert_eq!(
+            reason("task_not_active", "completed"),
+            Some(StopReason::Lost)
+        );
         assert_eq!(reason("claim_lost", "failed"), Some(StopReason::Lost));
         assert_eq!(reason("invalid_payload", "cancelled"), None);
     }

@@ -43,8 +43,12 @@ pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> R
     let attempt = &operation.attempt;
     // A record that a retry has inherited describes another stream.
     let own = |record: &Record| (record.attempt > 0).then(|| record.state.clone());
-    let RecordState { relayed, relayed_text, restart, .. } =
-        operation.read(own).flatten().unwrap_or_default();
+    let RecordState {
+        relayed,
+        relayed_text,
+        restart,
+        ..
+    } = operation.read(own).flatten().unwrap_or_default();
     let parts = ChildParts::new(child, relayed.max(restart));
     let mut relay = Relay {
         operation,
@@ -57,10 +61,16 @@ pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> R
         is_running: true,
         has_outcome: false,
     };
-    let Err(error) = relay.run().await else { return Ok(()) };
+    let Err(error) = relay.run().await else {
+        return Ok(());
+    };
     // The attempt always ends, because a handler that caught the error would go on with a gap in its output.
     let is_final = attempt.check_running().is_ok() && !error.is_retryable();
-    let error = if is_final { attempt.fail_with(error) } else { attempt.park_for(0) };
+    let error = if is_final {
+        attempt.fail_with(error)
+    } else {
+        attempt.park_for(0)
+    };
     tokio::task::yield_now().await;
     Err(error)
 }
@@ -76,7 +86,8 @@ impl Drop for Relay<'_> {
                 && replay.may_commit(key)
             {
                 let stored = &mut replay.record(key, Status::Waiting).state;
-                (stored.relayed, stored.relayed_text) = (self.parts.taken_to, Some(self.parts.taken_text()));
+                (stored.relayed, stored.relayed_text) =
+                    (self.parts.taken_to, Some(self.parts.taken_text()));
                 replay.commit(key, std::slice::from_ref(key));
                 state.wake_next();
             }
@@ -89,10 +100,13 @@ impl Relay<'_> {
         let Operation { attempt, key, .. } = self.operation;
         // The stream keeps an unfinished read, so a silence does not close the connection.
         let events = EventStream::new(attempt.api.clone(), self.child, 0);
-        let mut events =
-            stream::unfold(events, async |mut events| Some((events.next().await, events))).boxed();
+        let mut events = stream::unfold(events, async |mut events| {
+            Some((events.next().await, events))
+        })
+        .boxed();
         // The call counts as a wait even while it keeps the slot, so that its rivals in a race can win.
-        attempt.change(|state| state.replay.scope_mut(key).wait = Some(Wait::Children(key.clone())));
+        attempt
+            .change(|state| state.replay.scope_mut(key).wait = Some(Wait::Children(key.clone())));
         while !(self.parts.has_ended && self.has_outcome) {
             tokio::select! {
                 Some(event) = events.next(), if !self.parts.has_ended => {
@@ -115,7 +129,9 @@ impl Relay<'_> {
             }
             self.write().await?;
             self.keep_slot(
-                self.has_outcome || self.parts.has_ended || (self.is_running && self.sends_at_once()),
+                self.has_outcome
+                    || self.parts.has_ended
+                    || (self.is_running && self.sends_at_once()),
             );
         }
         Ok(())
@@ -124,7 +140,9 @@ impl Relay<'_> {
     async fn read(&mut self, event: Event) -> Result {
         if event.name == "stream.joined" && event.data["truncated"] == true {
             let history = self.operation.attempt.api.turn(self.child).await?;
-            return self.parts.finish_from(&history, self.relayed, self.relayed_text.clone());
+            return self
+                .parts
+                .finish_from(&history, self.relayed, self.relayed_text.clone());
         }
         self.parts.read(&event, self.relayed)
     }
@@ -132,8 +150,11 @@ impl Relay<'_> {
     /// Returns at the child's end, or with its status after a silence.
     async fn watch_child(&mut self) -> Result {
         let attempt = &self.operation.attempt;
-        if let Ok(ended) =
-            timeout(self.silence, self.listener.until(|inbox| inbox.ended.front().map(drop))).await
+        if let Ok(ended) = timeout(
+            self.silence,
+            self.listener.until(|inbox| inbox.ended.front().map(drop)),
+        )
+        .await
         {
             self.has_outcome = true;
             return ended;
@@ -141,7 +162,8 @@ impl Relay<'_> {
         let child = attempt.api.get(&task_path(self.child, "")).await?;
         self.silence = SILENCE;
         // A child with a named provider stays in progress while it waits, possibly for a rule that counts this task.
-        self.is_running = child["status"] == "in_progress" && items(&child["waiting_for"]).is_empty();
+        self.is_running =
+            child["status"] == "in_progress" && items(&child["waiting_for"]).is_empty();
         if has_ended(&child) {
             attempt.change(|state| state.child_ended(&child));
             self.has_outcome = true;
@@ -152,20 +174,32 @@ impl Relay<'_> {
     /// Whether another branch waits for this call's output to become final, while the child waits for this task's slot.
     fn is_deadlocked(&self) -> bool {
         let state = self.operation.attempt.state.lock();
-        let has_unfinished = !state.replay.scope(&self.operation.key).unfinished.is_empty();
+        let has_unfinished = !state
+            .replay
+            .scope(&self.operation.key)
+            .unfinished
+            .is_empty();
         has_unfinished && !state.blocked.is_empty() && state.blocks_child()
     }
 
     fn sends_at_once(&self) -> bool {
-        self.operation.attempt.state.lock().replay.sends_at_once(&self.operation.key)
+        self.operation
+            .attempt
+            .state
+            .lock()
+            .replay
+            .sends_at_once(&self.operation.key)
     }
 
     fn keep_slot(&self, keeps: bool) {
         let Operation { attempt, key, .. } = self.operation;
         attempt.change(|state| {
             let working = &mut state.replay.working;
-            state.progress +=
-                u64::from(if keeps { working.insert(key.clone()) } else { working.remove(key) });
+            state.progress += u64::from(if keeps {
+                working.insert(key.clone())
+            } else {
+                working.remove(key)
+            });
         });
     }
 
@@ -178,7 +212,10 @@ impl Relay<'_> {
             self.keep_slot(true);
             match item {
                 Item::Part(part) if seq <= self.relayed => {
-                    extend(&mut attempt.state.lock().replay.scope_mut(key).final_parts, [part.into()]);
+                    extend(
+                        &mut attempt.state.lock().replay.scope_mut(key).final_parts,
+                        [part.into()],
+                    );
                 }
                 Item::Part(part) => attempt.write_in(key, part.into()).await?,
                 Item::Step if attempt.state.lock().replay.scope(key).unfinished.is_empty() => {}

@@ -67,7 +67,10 @@ impl Supervisor<'_> {
     }
 
     /// Returns once the handler is over, and its output and records are stored. A failure comes with its step's key.
-    async fn outcome(&self, handler: oneshot::Receiver<Result<Value>>) -> Result<(Outcome, Option<String>)> {
+    async fn outcome(
+        &self,
+        handler: oneshot::Receiver<Result<Value>>,
+    ) -> Result<(Outcome, Option<String>)> {
         let attempt = self.attempt;
         let outcome = tokio::select! {
             biased;
@@ -103,10 +106,15 @@ impl Supervisor<'_> {
     fn warn_of_rollback(&self, failed: Option<&str>) {
         let name = {
             let records = &self.attempt.state.lock().replay.records;
-            if failed.and_then(|key| records.get(key)).is_some_and(|record| record.state.exhausted) {
+            if failed
+                .and_then(|key| records.get(key))
+                .is_some_and(|record| record.state.exhausted)
+            {
                 return;
             }
-            let Some(step) = records.all().iter().rfind(|record| record.cleanup) else { return };
+            let Some(step) = records.all().iter().rfind(|record| record.cleanup) else {
+                return;
+            };
             step.name.clone()
         };
         (self.attempt.log)(&format!(
@@ -117,7 +125,9 @@ impl Supervisor<'_> {
     }
 
     async fn time_out(&self) -> Error {
-        let Some(limit) = self.consumer.options.timeout else { return std::future::pending().await };
+        let Some(limit) = self.consumer.options.timeout else {
+            return std::future::pending().await;
+        };
         self.attempt.begun.cancelled().await;
         sleep(limit).await;
         let error = Error::timed_out(format!("the handler took longer than {limit:?}"));
@@ -134,7 +144,9 @@ impl Supervisor<'_> {
         let attempt = self.attempt;
         attempt.process.drain.cancelled().await;
         loop {
-            attempt.until(|state| handover::is_due(&state.replay).then_some(())).await;
+            attempt
+                .until(|state| handover::is_due(&state.replay).then_some(()))
+                .await;
             // A branch whose step has just ended may be about to defer a cleanup.
             sleep(Duration::from_millis(SHORT_HOLD_MS)).await;
             let state = attempt.state.lock();
@@ -161,7 +173,10 @@ impl Supervisor<'_> {
                     attempt.stop(StopReason::Shutdown);
                     return Ok(Outcome::Stopped);
                 }
-                state.replay.check_waits().inspect_err(|_| attempt.stop(StopReason::Lost))?;
+                state
+                    .replay
+                    .check_waits()
+                    .inspect_err(|_| attempt.stop(StopReason::Lost))?;
                 attempt.stop(StopReason::Parked);
                 return Ok(Outcome::Waiting(release_of(&state, attempt.number)));
             }
@@ -178,18 +193,39 @@ impl Supervisor<'_> {
         }
         sleep(Duration::from_millis(SHORT_HOLD_MS)).await;
         let (waits, records, blocks_child, polls) = self.attempt.change(|state| {
-            (state.replay.waits(), state.replay.records.all().len(), state.blocks_child(), polls(state))
+            (
+                state.replay.waits(),
+                state.replay.records.all().len(),
+                state.blocks_child(),
+                polls(state),
+            )
         });
         if blocks_child
-            || waits.iter().any(|wait| matches!(wait, Wait::Backoff { needs_new_attempt: true, .. }))
+            || waits.iter().any(|wait| {
+                matches!(
+                    wait,
+                    Wait::Backoff {
+                        needs_new_attempt: true,
+                        ..
+                    }
+                )
+            })
         {
             return;
         }
         if polls {
             std::future::pending::<()>().await;
         }
-        let is_in_vain = self.attempt.state.lock().children.budget_wait_ms().is_some()
-            || waits.iter().all(|wait| matches!(wait, Wait::Sleep(_) | Wait::Backoff { .. }));
+        let is_in_vain = self
+            .attempt
+            .state
+            .lock()
+            .children
+            .budget_wait_ms()
+            .is_some()
+            || waits
+                .iter()
+                .all(|wait| matches!(wait, Wait::Sleep(_) | Wait::Backoff { .. }));
         for hold in (0..HOLDS_MAX.min(records / RECORDS_PER_HOLD + 1))
             .take_while(|_| !is_in_vain && !self.consumer.needs_slot())
         {
@@ -203,7 +239,9 @@ impl Supervisor<'_> {
 
     async fn refresh_outcomes(&self) -> ! {
         loop {
-            self.attempt.until(|state| std::mem::take(&mut state.outcomes.needs_refresh).then_some(())).await;
+            self.attempt
+                .until(|state| std::mem::take(&mut state.outcomes.needs_refresh).then_some(()))
+                .await;
             // After a failure the task is parked in the end, and its next claim brings the outcomes.
             let _failure = self.attempt.refresh().await;
         }
@@ -213,7 +251,11 @@ impl Supervisor<'_> {
     async fn send_chunks(&self) -> Result {
         let attempt = self.attempt;
         loop {
-            let next = timeout(RENEW_AFTER, attempt.until(|state| state.replay.outbox.take())).await;
+            let next = timeout(
+                RENEW_AFTER,
+                attempt.until(|state| state.replay.outbox.take()),
+            )
+            .await;
             let next = next.ok().or_else(|| {
                 let replay = &mut attempt.state.lock().replay;
                 replay.save_progress();
@@ -224,7 +266,10 @@ impl Supervisor<'_> {
                 .as_array()
                 .and_then(|records| records.last())
                 .map(|record| record["name"].clone());
-            attempt.send(action, fields).await.map_err(|error| refusal_of(error, step))?;
+            attempt
+                .send(action, fields)
+                .await
+                .map_err(|error| refusal_of(error, step))?;
             attempt.change(State::acknowledge);
         }
     }
@@ -236,7 +281,9 @@ impl Supervisor<'_> {
             Outcome::Returned(Err(error)) if error.is_retry_later() => {
                 let ms = error.retry_after_ms().unwrap_or(0).min(DELAY_MS_MAX);
                 make_time(attempt, ms).await?;
-                attempt.send("release", json!({ "wake_at_first": true, "sleep_ms": ms })).await
+                attempt
+                    .send("release", json!({ "wake_at_first": true, "sleep_ms": ms }))
+                    .await
             }
             Outcome::Returned(Err(error)) => self.fail(&error, failed).await,
             Outcome::Waiting(release) => attempt.send("release", release).await,
@@ -259,7 +306,10 @@ impl Supervisor<'_> {
         if attempt.has_earlier_output && attempt.state.lock().replay.outbox.sent_chunks == 0 {
             // Only a chunk discards an earlier attempt's unfinished output.
             attempt
-                .send("stream_chunk", json!({ "part": { "type": "step" }, "idempotency_key": "end" }))
+                .send(
+                    "stream_chunk",
+                    json!({ "part": { "type": "step" }, "idempotency_key": "end" }),
+                )
                 .await?;
         }
         turn_states::send(attempt).await?;
@@ -268,7 +318,11 @@ impl Supervisor<'_> {
 
     async fn fail(&self, error: &Error, failed: Option<String>) -> Result {
         let attempt = self.attempt;
-        (attempt.log)(&format!("task {} failed in attempt {}: {error}", attempt.id(), attempt.number));
+        (attempt.log)(&format!(
+            "task {} failed in attempt {}: {error}",
+            attempt.id(),
+            attempt.number
+        ));
         let step = failed.and_then(|key| {
             attempt
                 .state
@@ -293,7 +347,8 @@ fn is_idle(state: &State) -> bool {
     let replay = &state.replay;
     // A step's function may be working beside its listener, and parking would repeat that work.
     let listens = |key: &String| {
-        replay.scope(key).identity.kind != Kind::Step && listeners().any(|listener| listener.scope == *key)
+        replay.scope(key).identity.kind != Kind::Step
+            && listeners().any(|listener| listener.scope == *key)
     };
     let awaits_backoff = |key: &String| replay.contenders.awaits_backoff(key);
     let waits = replay.is_waiting()
@@ -319,10 +374,17 @@ fn release_of(state: &State, attempt: u64) -> Value {
     }
     let tasks = state.awaited_children();
     let budget_ms = state.children.budget_wait_ms();
-    let awaits_room = tasks.is_empty() && has_calls && (budget_ms.is_none() || state.children.awaits_room());
+    let awaits_room =
+        tasks.is_empty() && has_calls && (budget_ms.is_none() || state.children.awaits_room());
     let room_poll_ms = awaits_room.then_some(ROOM_POLL_MS);
-    let yield_ms = if state.blocks_child() { (attempt * YIELD_MS_PER_ATTEMPT).min(YIELD_MS_MAX) } else { 0 };
-    let timers = timers_ms(state).into_iter().map(|ms| if ms > HOLD_MS { ms } else { ms.max(yield_ms) });
+    let yield_ms = if state.blocks_child() {
+        (attempt * YIELD_MS_PER_ATTEMPT).min(YIELD_MS_MAX)
+    } else {
+        0
+    };
+    let timers = timers_ms(state)
+        .into_iter()
+        .map(|ms| if ms > HOLD_MS { ms } else { ms.max(yield_ms) });
     json!({
         "wake_at_first": true,
         "wake_at_message": (!state.outcomes.message_listeners.is_empty()).then_some(true),
@@ -335,18 +397,28 @@ fn release_of(state: &State, attempt: u64) -> Value {
 
 fn timers_ms(State { replay, .. }: &State) -> Vec<u64> {
     let left_ms = |until: u64| until.saturating_sub(replay.now()).min(DELAY_MS_MAX);
-    replay.waits().iter().filter_map(Wait::until).map(left_ms).collect()
+    replay
+        .waits()
+        .iter()
+        .filter_map(Wait::until)
+        .map(left_ms)
+        .collect()
 }
 
 /// Names the step whose record the server has refused.
 fn refusal_of(error: Error, step: Option<Value>) -> Error {
-    let (Some(code), Some(Value::String(step))) = (error.code(), step) else { return error };
+    let (Some(code), Some(Value::String(step))) = (error.code(), step) else {
+        return error;
+    };
     let hint = if code == "payload_too_large" {
         " The setting `limits.step_result_bytes_max` sets the maximum size of a step result. Store \
          large data as a file."
     } else {
         ""
     };
-    Error::coded(code, format!("step '{step}' cannot be stored: {error}{hint}"))
-        .with_details(json!({ "refused_step": step }))
+    Error::coded(
+        code,
+        format!("step '{step}' cannot be stored: {error}{hint}"),
+    )
+    .with_details(json!({ "refused_step": step }))
 }

@@ -117,7 +117,11 @@ impl Task {
     /// Appends text to the task's output stream. The call waits only if the send buffer is full.
     pub async fn write(&self, text: impl Into<String>) -> Result {
         let text = text.into();
-        if text.is_empty() { Ok(()) } else { self.0.write(json!({ "type": "text", "text": text })).await }
+        if text.is_empty() {
+            Ok(())
+        } else {
+            self.0.write(json!({ "type": "text", "text": text })).await
+        }
     }
 
     /// Appends a structured part to the task's output stream, such as `{"type": "reasoning", "text": "..."}`.
@@ -143,7 +147,8 @@ impl Task {
 
     /// Like [`Self::history`], but limits the number of earlier turns. System messages are always included.
     pub async fn history_last(&self, turns: u32) -> Result<History> {
-        self.history_with(HistoryFiles::Content, None, Some(turns)).await
+        self.history_with(HistoryFiles::Content, None, Some(turns))
+            .await
     }
 
     /// Like [`Self::history`], but lets you choose how stored files are included. `after` and `last` work as in
@@ -154,8 +159,12 @@ impl Task {
         after: Option<&str>,
         last: Option<u32>,
     ) -> Result<History> {
-        let after = after.map(|turn| format!("&after={}", escaped(turn))).unwrap_or_default();
-        let last = last.map(|turns| format!("&last={turns}")).unwrap_or_default();
+        let after = after
+            .map(|turn| format!("&after={}", escaped(turn)))
+            .unwrap_or_default();
+        let last = last
+            .map(|turns| format!("&last={turns}"))
+            .unwrap_or_default();
         let path = task_path(self.id(), &format!("/history?files=reference{after}{last}"));
         let mut turns: Vec<Value> = self.0.api.turns(&path).await?;
         load_turns(transfers_of(&self.0), &mut turns, files).await?;
@@ -172,7 +181,11 @@ impl Task {
 
     /// Like [`Self::state`], but reads the state with the given name.
     pub async fn state_named<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
-        decode("invalid_state", "the kept state", &turn_states::read(&self.0, name).await?)
+        decode(
+            "invalid_state",
+            "the kept state",
+            &turn_states::read(&self.0, name).await?,
+        )
     }
 
     /// Saves a JSON value that later turns can read with `state`. The value is stored only if this turn completes.
@@ -184,7 +197,11 @@ impl Task {
     pub fn keep_named(&self, name: &str, state: impl Serialize) -> Result {
         // A replay builds this text again, so rewording it could make a parked task diverge.
         let not_json = |error| Error::fatal(format!("a state must be JSON: {error}"));
-        turn_states::keep(&self.0, name, serde_json::to_value(state).map_err(not_json)?)
+        turn_states::keep(
+            &self.0,
+            name,
+            serde_json::to_value(state).map_err(not_json)?,
+        )
     }
 
     /// Runs a function as a durable step, and records its result.
@@ -197,7 +214,10 @@ impl Task {
         F: Future<Output = Result<T>>,
     {
         let mut function = Some(function);
-        Step::new(name).with_user_code().run(&self.0, || function.take().map(|function| function())).await
+        Step::new(name)
+            .with_user_code()
+            .run(&self.0, || function.take().map(|function| function()))
+            .await
     }
 
     /// Like [`Self::step`], with an id, a former name, retries or a timeout.
@@ -206,7 +226,9 @@ impl Task {
         T: Serialize + DeserializeOwned,
         F: Future<Output = Result<T>>,
     {
-        step.with_user_code().run(&self.0, || Some(function())).await
+        step.with_user_code()
+            .run(&self.0, || Some(function()))
+            .await
     }
 
     /// Returns an idempotency key for the current step, which you can pass to a payment API, for example.
@@ -249,7 +271,13 @@ impl Task {
     pub fn call_to(&self, target: impl Into<Target>, input: impl Serialize) -> Call {
         let target = target.into();
         let submission = Submission::new(self.0.api.clone(), input).to(&target);
-        Call { attempt: self.0.clone(), target, id: None, submission, output: PhantomData }
+        Call {
+            attempt: self.0.clone(),
+            target,
+            id: None,
+            submission,
+            output: PhantomData,
+        }
     }
 
     /// Runs one child task for each input, and returns each result or error as soon as that child ends.
@@ -258,11 +286,18 @@ impl Task {
     }
 
     /// Like [`Self::map`], but also accepts a discovered agent.
-    pub fn map_to(&self, target: impl Into<Target>, inputs: impl IntoIterator<Item: Serialize>) -> Map {
+    pub fn map_to(
+        &self,
+        target: impl Into<Target>,
+        inputs: impl IntoIterator<Item: Serialize>,
+    ) -> Map {
         Map::new(
             self.0.clone(),
             target.into(),
-            inputs.into_iter().map(|input| Ok(serde_json::to_value(input)?)).collect(),
+            inputs
+                .into_iter()
+                .map(|input| Ok(serde_json::to_value(input)?))
+                .collect(),
         )
     }
 
@@ -279,7 +314,11 @@ impl Task {
 
     /// Waits for the next event with this name. Events that arrived before this call are also delivered.
     pub fn receive(&self, name: &str) -> Receive {
-        Receive { attempt: self.0.clone(), name: name.to_owned(), timeout: None }
+        Receive {
+            attempt: self.0.clone(),
+            name: name.to_owned(),
+            timeout: None,
+        }
     }
 
     /// Returns a secret callback URL. Each POST request to the URL sends this task an event with the given name.

@@ -41,7 +41,10 @@ pub async fn send(attempt: &Attempt) -> Result {
     for (name, state) in kept.into_iter().filter(|_| is_turn(attempt)) {
         let mut body = json!({ "attempt": attempt.number, "name": name });
         body["state"] = state;
-        let sent = attempt.api.request(Method::PUT, &task_path(attempt.id(), "/state"), &body).await;
+        let sent = attempt
+            .api
+            .request(Method::PUT, &task_path(attempt.id(), "/state"), &body)
+            .await;
         attempt.ending_if_lost(sent)?;
     }
     Ok(())

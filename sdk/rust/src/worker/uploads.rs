@@ -13,7 +13,10 @@ use crate::client::{File, FileStream, Upload};
 use crate::error::Result;
 
 pub(super) fn transfers_of(attempt: &Attempt) -> Transfers<'_> {
-    Transfers { api: &attempt.api, task: Some(attempt.id()) }
+    Transfers {
+        api: &attempt.api,
+        task: Some(attempt.id()),
+    }
 }
 
 impl Task {
@@ -21,8 +24,13 @@ impl Task {
     /// files in the input.
     #[must_use]
     pub fn files(&self) -> Vec<File> {
-        let is_turn = self.input()["text"].is_string() && self.input()["message"]["parts"].is_array();
-        files_in(if is_turn { &self.input()["message"] } else { self.input() })
+        let is_turn =
+            self.input()["text"].is_string() && self.input()["message"]["parts"].is_array();
+        files_in(if is_turn {
+            &self.input()["message"]
+        } else {
+            self.input()
+        })
     }
 
     /// Returns the content of a stored file or a `data:` URL. External URLs are rejected.
@@ -64,7 +72,11 @@ impl Task {
 
     /// The content does not identify the step, since a replay may make it anew, with another time in it.
     async fn store(&self, upload: Upload, is_shown: bool) -> Result<File> {
-        let step = Step::new(if is_shown { "write a file" } else { "upload a file" });
+        let step = Step::new(if is_shown {
+            "write a file"
+        } else {
+            "upload a file"
+        });
         let step = step.recognised_by(digest(upload.name.as_str().into()));
         let mut work = Some(async move {
             let file = transfers_of(&self.0).upload(upload).await?;

@@ -33,7 +33,13 @@ impl Task {
     /// expires.
     pub fn vote(&self, team: &str, question: &str, options: &[&str]) -> Vote {
         let (team, question) = (team.to_owned(), question.to_owned());
-        Vote { task: self.clone(), team, question, options: json!(options), timeout: DAY }
+        Vote {
+            task: self.clone(),
+            team,
+            question,
+            options: json!(options),
+            timeout: DAY,
+        }
     }
 }
 
@@ -45,11 +51,15 @@ impl Vote {
 
     async fn run(self) -> Result<Option<String>> {
         let opening = || Step::new(&format!("vote in {}", self.team));
-        let mut step = opening().with_arguments(digest(json!([self.team, self.question, self.options])));
+        let mut step =
+            opening().with_arguments(digest(json!([self.team, self.question, self.options])));
         loop {
             let vote = request_step(&self.task, step, self.open()).await?;
             // The server closes the vote. This timeout only moves the task's deadline past that.
-            let closing = self.task.receive(&deal_event(&vote)).timeout(self.timeout.saturating_add(DAY));
+            let closing = self
+                .task
+                .receive(&deal_event(&vote))
+                .timeout(self.timeout.saturating_add(DAY));
             let result = match closing.await {
                 // After an outage, the server may close it even later.
                 Err(error) if error.code() == Some("TimedOut") => {
@@ -64,7 +74,11 @@ impl Vote {
                         self.team
                     ))
                 };
-                return Ok(result.get("winner").ok_or_else(erased)?.as_str().map(str::to_owned));
+                return Ok(result
+                    .get("winner")
+                    .ok_or_else(erased)?
+                    .as_str()
+                    .map(str::to_owned));
             }
             // The vote ended with the task that this one retries.
             step = opening().id(vote);
@@ -108,7 +122,9 @@ async fn team_id(api: &Api, name: &str) -> Result<String> {
                 "this agent is not in a team named '{name}': check the name, or add the agent to the team"
             ),
         )),
-        _ => Err(Error::fatal(format!("this agent is in several teams named '{name}': pass the team's id"))),
+        _ => Err(Error::fatal(format!(
+            "this agent is in several teams named '{name}': pass the team's id"
+        ))),
     }
 }
 

@@ -32,12 +32,22 @@ pub(super) fn now_ms() -> u64 {
 
 /// One of the server's times, such as `2026-01-31T12:00:00.000Z`, in Unix milliseconds.
 pub(super) fn ms_of(time: &Value) -> Option<u64> {
-    let fields = time.as_str()?.strip_suffix('Z')?.split(['-', 'T', ':', '.']);
-    let fields: Vec<u64> =
-        fields.map(|field| field.parse::<u16>().ok().map(u64::from)).collect::<Option<_>>()?;
-    let [year, month, day, hour, minute, second, ms] = fields[..] else { return None };
+    let fields = time
+        .as_str()?
+        .strip_suffix('Z')?
+        .split(['-', 'T', ':', '.']);
+    let fields: Vec<u64> = fields
+        .map(|field| field.parse::<u16>().ok().map(u64::from))
+        .collect::<Option<_>>()?;
+    let [year, month, day, hour, minute, second, ms] = fields[..] else {
+        return None;
+    };
     // A year that begins in March has its leap day last.
-    let (year, month) = if month > 2 { (year, month - 3) } else { (year.checked_sub(1)?, month + 9) };
+    let (year, month) = if month > 2 {
+        (year, month - 3)
+    } else {
+        (year.checked_sub(1)?, month + 9)
+    };
     let days = year * 365 + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 + day;
     Some((((days.checked_sub(DAYS_TO_1970)? * 24 + hour) * 60 + minute) * 60 + second) * 1_000 + ms)
 }
@@ -63,15 +73,26 @@ pub(super) async fn make_time(attempt: &Attempt, ms: u64) -> Result<bool> {
 
 /// A retry has a new deadline, which an inherited wait has not moved yet.
 pub(super) async fn make_time_again(operation: &Operation) -> Result {
-    let until = operation.read(|record| if record.attempt == 0 { record.state.until } else { 0 });
+    let until = operation.read(|record| {
+        if record.attempt == 0 {
+            record.state.until
+        } else {
+            0
+        }
+    });
     let attempt = &operation.attempt;
-    make_time(attempt, until.unwrap_or(0).saturating_sub(attempt.now_ms())).await.map(drop)
+    make_time(attempt, until.unwrap_or(0).saturating_sub(attempt.now_ms()))
+        .await
+        .map(drop)
 }
 
 pub(super) async fn wait_until(operation: &Operation, wait: Wait) -> Result {
     let Operation { attempt, key, .. } = operation;
     let until = match wait {
-        Wait::Backoff { needs_new_attempt: true, .. } => u64::MAX,
+        Wait::Backoff {
+            needs_new_attempt: true,
+            ..
+        } => u64::MAX,
         _ => wait.until().unwrap_or(0),
     };
     let left = Duration::from_millis(until.saturating_sub(attempt.now_ms()));
@@ -79,7 +100,11 @@ pub(super) async fn wait_until(operation: &Operation, wait: Wait) -> Result {
         return Ok(());
     }
     let due = attempt.until_woken(key, |_| (until <= attempt.now_ms()).then_some(()));
-    operation.wait(wait, async { tokio::time::timeout(left, due).await.unwrap_or(Ok(())) }).await
+    operation
+        .wait(wait, async {
+            tokio::time::timeout(left, due).await.unwrap_or(Ok(()))
+        })
+        .await
 }
 
 pub(super) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result {
@@ -104,7 +129,9 @@ pub(super) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result 
                 "a sleep of {ms} ms would end after the deadline that the task's caller has set"
             )));
         }
-        operation.commit_wait(None, |record| record.state.until = until).await?;
+        operation
+            .commit_wait(None, |record| record.state.until = until)
+            .await?;
     }
     let until = operation.read(|record| record.state.until).unwrap_or(0);
     wait_until(&operation, Wait::Sleep(until)).await?;
@@ -115,7 +142,11 @@ pub(super) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result 
 
 fn is_in_race(Operation { attempt, key, .. }: &Operation) -> bool {
     let replay = &attempt.state.lock().replay;
-    replay.scope(key).path.iter().any(|outer| replay.scope(outer).identity.kind == Kind::Race)
+    replay
+        .scope(key)
+        .path
+        .iter()
+        .any(|outer| replay.scope(outer).identity.kind == Kind::Race)
 }
 
 /// The steering messages of a task. A replay receives the previously read messages again.
@@ -129,8 +160,17 @@ pub struct Messages {
 impl Messages {
     pub(super) fn new(attempt: Arc<Attempt>) -> Self {
         let scope = attempt.scope().unwrap_or_default();
-        let prefix = attempt.state.lock().replay.next_key(&scope, "messages".into());
-        Self { attempt, scope, prefix, taken: 0 }
+        let prefix = attempt
+            .state
+            .lock()
+            .replay
+            .next_key(&scope, "messages".into());
+        Self {
+            attempt,
+            scope,
+            prefix,
+            taken: 0,
+        }
     }
 
     /// Waits for the next message.
@@ -142,7 +182,9 @@ impl Messages {
                 return Ok(message);
             }
             reader.set_seen_news(Some(news));
-            let has_news = self.attempt.until(|state| (state.outcomes.message_news != news).then_some(()));
+            let has_news = self
+                .attempt
+                .until(|state| (state.outcomes.message_news != news).then_some(()));
             self.attempt.unless_ended(has_news).await?;
             reader.set_seen_news(None);
         }
@@ -151,13 +193,25 @@ impl Messages {
     /// Returns the next message, or `None` if no message has arrived.
     pub async fn try_next(&mut self) -> Result<Option<String>> {
         let reader = Reader::new(self, false);
-        let is_replaying = self.attempt.state.lock().replay.scope(&self.scope).is_replaying;
+        let is_replaying = self
+            .attempt
+            .state
+            .lock()
+            .replay
+            .scope(&self.scope)
+            .is_replaying;
         self.take(&reader.key, !is_replaying).await
     }
 
     async fn take(&mut self, key: &str, may_be_new: bool) -> Result<Option<String>> {
         let recorded = || {
-            self.attempt.state.lock().replay.records.get(key).map(|record| text(&record.result).to_owned())
+            self.attempt
+                .state
+                .lock()
+                .replay
+                .records
+                .get(key)
+                .map(|record| text(&record.result).to_owned())
         };
         if may_be_new && recorded().is_none() {
             self.record_next(key).await?;
@@ -177,11 +231,21 @@ impl Messages {
             if attempt.state.lock().message_ids.contains(id) {
                 continue;
             }
-            order(attempt, key, Next::Outcome { stored: ms_of(&message["inserted_at"]), number: 0 }).await?;
+            order(
+                attempt,
+                key,
+                Next::Outcome {
+                    stored: ms_of(&message["inserted_at"]),
+                    number: 0,
+                },
+            )
+            .await?;
             let state = &mut *attempt.state.lock();
             // Another listener may have taken it meanwhile.
             if state.message_ids.insert(id.to_owned()) {
-                state.replay.take_message(&self.scope, key, id, text(&message["content"]));
+                state
+                    .replay
+                    .take_message(&self.scope, key, id, text(&message["content"]));
                 return Ok(());
             }
             if let Some(contender) = state.replay.contenders.get_mut(key) {
@@ -199,15 +263,36 @@ struct Reader {
 }
 
 impl Reader {
-    fn new(Messages { attempt, scope, prefix, taken }: &Messages, listens: bool) -> Self {
+    fn new(
+        Messages {
+            attempt,
+            scope,
+            prefix,
+            taken,
+        }: &Messages,
+        listens: bool,
+    ) -> Self {
         let (key, now) = (format!("{prefix}/{}", taken + 1), attempt.now_ms());
         let state = &mut *attempt.state.lock();
-        state.replay.contenders.join(scope, Kind::Message, &key, &state.replay.records, now);
+        state
+            .replay
+            .contenders
+            .join(scope, Kind::Message, &key, &state.replay.records, now);
         if listens {
-            let listener = MessageListener { scope: scope.clone(), seen_news: None, reads_since: now };
-            state.outcomes.message_listeners.insert(key.clone(), listener);
+            let listener = MessageListener {
+                scope: scope.clone(),
+                seen_news: None,
+                reads_since: now,
+            };
+            state
+                .outcomes
+                .message_listeners
+                .insert(key.clone(), listener);
         }
-        Self { attempt: attempt.clone(), key }
+        Self {
+            attempt: attempt.clone(),
+            key,
+        }
     }
 
     fn set_seen_news(&self, news: Option<u64>) {
@@ -223,7 +308,10 @@ impl Drop for Reader {
     fn drop(&mut self) {
         self.attempt.change(|state| {
             state.outcomes.message_listeners.remove(&self.key);
-            state.replay.contenders.leave(&self.key, self.attempt.now_ms());
+            state
+                .replay
+                .contenders
+                .leave(&self.key, self.attempt.now_ms());
         });
     }
 }
@@ -235,7 +323,10 @@ mod tests {
     #[test]
     fn the_servers_times_are_read_as_unix_milliseconds() {
         assert_eq!(ms_of(&json!("1970-01-01T00:00:00.001Z")), Some(1));
-        assert_eq!(ms_of(&json!("2028-02-29T23:59:58.999Z")), Some(1_835_481_598_999));
+        assert_eq!(
+            ms_of(&json!("2028-02-29T23:59:58.999Z")),
+            Some(1_835_481_598_999)
+        );
         assert_eq!(ms_of(&Value::Null), None);
     }
 }

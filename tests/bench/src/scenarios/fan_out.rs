@@ -21,27 +21,50 @@ pub struct Audience {
 impl Audience {
     pub fn of(server: &mut Server, readers: usize) -> Self {
         let (client, provider, task) = server.task();
-        let (topic, own_topic) = (format!("task_stream:{task}"), format!("agent:{}", provider.id));
+        let (topic, own_topic) = (
+            format!("task_stream:{task}"),
+            format!("agent:{}", provider.id),
+        );
         let address = server.process().address;
         let mut streams = door::open(address, 0..readers, |_| Entry::agent(&client.key, &topic));
-        streams.push(door::join(address, readers, &Entry::agent(&provider.key, &own_topic)));
+        streams.push(door::join(
+            address,
+            readers,
+            &Entry::agent(&provider.key, &own_topic),
+        ));
         let mut fleet = Fleet::of(streams);
         fleet.settle(Duration::from_millis(300));
-        Self { fleet, readers, provider: provider.id, task }
+        Self {
+            fleet,
+            readers,
+            provider: provider.id,
+            task,
+        }
     }
 
     /// Emits chunks, `window` at once. The producer's acknowledgement counts as a delivery.
     pub fn emit(&mut self, window: u64, time: Duration) -> super::Sample {
-        drive(&mut self.fleet, self.readers as u64 + 1, window, time, |fleet, n| {
-            fleet.send(self.readers, &chunk_frame(n, &self.provider, &self.task, CONTENT));
-        })
+        drive(
+            &mut self.fleet,
+            self.readers as u64 + 1,
+            window,
+            time,
+            |fleet, n| {
+                fleet.send(
+                    self.readers,
+                    &chunk_frame(n, &self.provider, &self.task, CONTENT),
+                );
+            },
+        )
     }
 }
 
 /// One stream and many readers, and the floor with as many, in rounds.
 pub fn fan_out(scale: &Scale, readers: usize) -> Vec<Measured> {
     let floor = Process::baseline("floor");
-    let mut streams: Vec<_> = (0..readers).map(|number| door::connect(floor.address, number)).collect();
+    let mut streams: Vec<_> = (0..readers)
+        .map(|number| door::connect(floor.address, number))
+        .collect();
     for stream in &mut streams {
         stream.write_all(b"R").unwrap();
         stream.read_exact(&mut [0; 2]).unwrap();
@@ -63,9 +86,13 @@ pub fn fan_out(scale: &Scale, readers: usize) -> Vec<Measured> {
                 name: format!("the floor, {readers} readers, {window} in flight"),
                 process: &floor,
                 run: |time| {
-                    drive(&mut floor_fleet, readers as u64, window, time, |fleet, _| {
-                        fleet.send(readers, b"p")
-                    })
+                    drive(
+                        &mut floor_fleet,
+                        readers as u64,
+                        window,
+                        time,
+                        |fleet, _| fleet.send(readers, b"p"),
+                    )
                 },
             };
             rows.extend(in_rounds(scale, ours, base));

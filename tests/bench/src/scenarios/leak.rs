@@ -49,11 +49,29 @@ impl Traffic {
         let tasks = node.tasks(&client, (0..SOCKETS).map(|_| &provider));
         // Half of them join a stream, half their own topic, which makes and ends a presence too.
         let own = format!("agent:{}", client.id);
-        let topic = |(at, task)| if at % 2 == 0 { format!("task_stream:{task}") } else { own.clone() };
+        let topic = |(at, task)| {
+            if at % 2 == 0 {
+                format!("task_stream:{task}")
+            } else {
+                own.clone()
+            }
+        };
         let topics: Vec<String> = tasks.iter().enumerate().map(topic).collect();
-        let sockets = door::open(node.address(), 0..SOCKETS, |_| Entry::agent(&client.key, ""));
-        let fleet = Fleet::with(sockets.into_iter().map(|socket| (socket, ReplyCounter::default())));
-        Self { node, client, topics, fleet, join_refs: vec![0; SOCKETS] }
+        let sockets = door::open(node.address(), 0..SOCKETS, |_| {
+            Entry::agent(&client.key, "")
+        });
+        let fleet = Fleet::with(
+            sockets
+                .into_iter()
+                .map(|socket| (socket, ReplyCounter::default())),
+        );
+        Self {
+            node,
+            client,
+            topics,
+            fleet,
+            join_refs: vec![0; SOCKETS],
+        }
     }
 
     /// Joins and leaves, each after the answer to the one before; how many pairs a second.
@@ -79,13 +97,17 @@ impl Traffic {
             }
             let waiting = Instant::now();
             while free.is_empty() {
-                self.fleet.take(Duration::from_millis(100), |at, replies, _| {
-                    assert_eq!(replies, 1, "more answers than questions");
-                    is_joined[at] = !is_joined[at];
-                    done += usize::from(!is_joined[at]);
-                    free.push(at);
-                });
-                assert!(waiting.elapsed() < PATIENCE, "{done} of {begun_pairs} joins and leaves are done");
+                self.fleet
+                    .take(Duration::from_millis(100), |at, replies, _| {
+                        assert_eq!(replies, 1, "more answers than questions");
+                        is_joined[at] = !is_joined[at];
+                        done += usize::from(!is_joined[at]);
+                        free.push(at);
+                    });
+                assert!(
+                    waiting.elapsed() < PATIENCE,
+                    "{done} of {begun_pairs} joins and leaves are done"
+                );
             }
         }
         count as f64 / begun.elapsed().as_secs_f64()
@@ -124,7 +146,11 @@ impl Traffic {
 /// Joins and leaves, connects and hang-ups, and what the node holds afterwards, beside what it held after a quarter of them.
 pub fn leak(scale: &Scale) -> Vec<Measured> {
     // In short a fiftieth.
-    let (joins, connects) = if scale.part < 1.0 { (20_000, 2_000) } else { (1_000_000, 100_000) };
+    let (joins, connects) = if scale.part < 1.0 {
+        (20_000, 2_000)
+    } else {
+        (1_000_000, 100_000)
+    };
     // The warm-up has everything happen once that happens only once.
     let mut traffic = Traffic::new();
     traffic.joins(joins / 4);
@@ -143,5 +169,9 @@ pub fn leak(scale: &Scale) -> Vec<Measured> {
         before.descriptors,
     );
     let name = format!("{joins} joins and leaves, {connects} connects");
-    vec![Measured { name, note, ..Measured::default() }]
+    vec![Measured {
+        name,
+        note,
+        ..Measured::default()
+    }]
 }

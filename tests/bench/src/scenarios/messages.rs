@@ -40,10 +40,18 @@ pub fn messages(scale: &Scale) -> Vec<Measured> {
 fn plain(time: Duration, together: u64) -> Measured {
     let folder = tempfile::tempdir().unwrap();
     let connection = Connection::open(folder.path().join("plain.db")).unwrap();
-    connection.pragma_update(None, "journal_mode", "WAL").unwrap();
-    connection.pragma_update(None, "synchronous", "FULL").unwrap();
-    connection.pragma_update(None, "wal_autocheckpoint", WAL_PAGES).unwrap();
-    connection.pragma_update(None, "cache_size", -16_384).unwrap();
+    connection
+        .pragma_update(None, "journal_mode", "WAL")
+        .unwrap();
+    connection
+        .pragma_update(None, "synchronous", "FULL")
+        .unwrap();
+    connection
+        .pragma_update(None, "wal_autocheckpoint", WAL_PAGES)
+        .unwrap();
+    connection
+        .pragma_update(None, "cache_size", -16_384)
+        .unwrap();
     let schema = include_str!("../../../../node/store/src/migrations/07_messages.sqlite.sql");
     connection.execute_batch(schema).unwrap();
     let mut insert = connection
@@ -61,10 +69,13 @@ fn plain(time: Duration, together: u64) -> Measured {
         connection.execute_batch("BEGIN IMMEDIATE").unwrap();
         for _ in 0..together {
             stored += 1;
-            let id = (u128::from(stored) << 64 | u128::from(stored.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
-                .to_be_bytes();
-            let (from, to) =
-                ((stored % SENDERS as u64).to_be_bytes(), (stored % RECIPIENTS as u64).to_be_bytes());
+            let id = (u128::from(stored) << 64
+                | u128::from(stored.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
+            .to_be_bytes();
+            let (from, to) = (
+                (stored % SENDERS as u64).to_be_bytes(),
+                (stored % RECIPIENTS as u64).to_be_bytes(),
+            );
             let now = 1_764_000_000_000_i64 + i64::try_from(stored).unwrap();
             insert
                 .execute(params![
@@ -83,8 +94,20 @@ fn plain(time: Duration, together: u64) -> Measured {
     }
     let took = begun.elapsed();
     let name = format!("a bare SQLite loop, {together} of these rows a commit");
-    let row = measure(name, Sample { deliveries: stored, took, latencies }, own_cpu() - cpu, 0.0);
-    Measured { generator_cpu: None, ..row }
+    let row = measure(
+        name,
+        Sample {
+            deliveries: stored,
+            took,
+            latencies,
+        },
+        own_cpu() - cpu,
+        0.0,
+    );
+    Measured {
+        generator_cpu: None,
+        ..row
+    }
 }
 
 fn node(build: &Path) -> (Node, Vec<Agent>, Vec<Agent>) {
@@ -103,11 +126,22 @@ fn node(build: &Path) -> (Node, Vec<Agent>, Vec<Agent>) {
 /// `send_message` on a few sockets.
 fn by_sockets(scale: &Scale, build: &Path) -> Measured {
     let (node, senders, recipients) = node(build);
-    let topics: Vec<String> = senders.iter().map(|sender| format!("messages:{}", sender.id)).collect();
-    let entry =
-        |at: usize| Entry { mount: "/socket", key: &senders[at].key, topic: &topics[at], payload: "{}" };
+    let topics: Vec<String> = senders
+        .iter()
+        .map(|sender| format!("messages:{}", sender.id))
+        .collect();
+    let entry = |at: usize| Entry {
+        mount: "/socket",
+        key: &senders[at].key,
+        topic: &topics[at],
+        payload: "{}",
+    };
     let streams = door::open(node.address(), 0..SENDERS, entry);
-    let mut fleet = Fleet::with(streams.into_iter().map(|stream| (stream, ReplyCounter::default())));
+    let mut fleet = Fleet::with(
+        streams
+            .into_iter()
+            .map(|stream| (stream, ReplyCounter::default())),
+    );
     fleet.settle(Duration::from_millis(300));
     let (server, own) = (node.process.cpu(), own_cpu());
     let (each, window) = (1, UNDER_WAY * SENDERS as u64);
@@ -124,7 +158,12 @@ fn by_sockets(scale: &Scale, build: &Path) -> Measured {
     });
     let server_cpu = node.process.cpu() - server;
     let own_cpu = own_cpu() - own;
-    measure(format!("messages by send_message on {SENDERS} sockets, durable"), sample, server_cpu, own_cpu)
+    measure(
+        format!("messages by send_message on {SENDERS} sockets, durable"),
+        sample,
+        server_cpu,
+        own_cpu,
+    )
 }
 
 fn by_batches(scale: &Scale, build: &Path) -> Measured {
@@ -135,7 +174,9 @@ fn by_batches(scale: &Scale, build: &Path) -> Measured {
             let messages: Vec<String> = (0..BATCH)
                 .map(|n| {
                     let to = &recipients[(at * BATCH + n) % RECIPIENTS].id;
-                    format!(r#"{{"to_agent_id":"{to}","type":"note","payload":{{"text":"{CONTENT}"}}}}"#)
+                    format!(
+                        r#"{{"to_agent_id":"{to}","type":"note","payload":{{"text":"{CONTENT}"}}}}"#
+                    )
                 })
                 .collect();
             let body = format!(r#"{{"messages":[{}]}}"#, messages.join(","));
@@ -148,7 +189,8 @@ fn by_batches(scale: &Scale, build: &Path) -> Measured {
             .into_bytes()
         })
         .collect();
-    let connections = (0..CONNECTIONS).map(|at| (door::connect(address, at), AnswerCounter::default()));
+    let connections =
+        (0..CONNECTIONS).map(|at| (door::connect(address, at), AnswerCounter::default()));
     let mut fleet = Fleet::with(connections);
     let (server, own) = (node.process.cpu(), own_cpu());
     let (begun, mut latencies) = (Instant::now(), Latencies::default());
@@ -156,7 +198,10 @@ fn by_batches(scale: &Scale, build: &Path) -> Measured {
     let mut free: Vec<usize> = (0..CONNECTIONS).collect();
     let (mut sent, mut answered) = (0_u64, 0_u64);
     while begun.elapsed() < scale.time || answered < sent {
-        assert!(begun.elapsed() < scale.time * 10, "of {sent} batches {answered} were answered");
+        assert!(
+            begun.elapsed() < scale.time * 10,
+            "of {sent} batches {answered} were answered"
+        );
         while begun.elapsed() < scale.time
             && let Some(at) = free.pop()
         {
@@ -174,5 +219,14 @@ fn by_batches(scale: &Scale, build: &Path) -> Measured {
     let server_cpu = node.process.cpu() - server;
     let own_cpu = own_cpu() - own;
     let name = format!("messages by REST, {CONNECTIONS} connections, {BATCH} a request, durable");
-    measure(name, Sample { deliveries: answered * BATCH as u64, took, latencies }, server_cpu, own_cpu)
+    measure(
+        name,
+        Sample {
+            deliveries: answered * BATCH as u64,
+            took,
+            latencies,
+        },
+        server_cpu,
+        own_cpu,
+    )
 }

@@ -60,13 +60,17 @@ impl Scale {
     fn by_acknowledgement(&self, load: &str) -> impl Iterator<Item = (String, Server)> {
         self.contenders.iter().flat_map(move |contender| {
             let acks = match contender.has_settings() {
-                true => {
-                    &[("memory", ", acknowledged from memory"), ("durable", ", acknowledged from disk")][..]
-                }
+                true => &[
+                    ("memory", ", acknowledged from memory"),
+                    ("durable", ", acknowledged from disk"),
+                ][..],
                 false => &[("", "")],
             };
             acks.iter().map(move |(ack, name)| {
-                (contender.row(&format!("{load}{name}")), contender.start(&[&format!("stream.ack={ack}")]))
+                (
+                    contender.row(&format!("{load}{name}")),
+                    contender.start(&[&format!("stream.ack={ack}")]),
+                )
             })
         })
     }
@@ -96,25 +100,43 @@ type Scenario = (&'static str, fn(&Scale) -> Vec<Measured>);
 pub const ALL: &[Scenario] = &[
     ("fan-out-1000", |scale| fan_out::fan_out(scale, 1_000)),
     // As many as a generator with both fleets, and a limit of 20,000 descriptors, can hold.
-    ("fan-out-9000", |scale| fan_out::fan_out(scale, 9_000.min(scale.many / 2))),
+    ("fan-out-9000", |scale| {
+        fan_out::fan_out(scale, 9_000.min(scale.many / 2))
+    }),
     ("streams", streams::streams),
-    ("ping", |scale| side_by_side(scale, |build| streams::ping(scale, build, 1))),
-    ("ping-1000", |scale| side_by_side(scale, |build| streams::ping(scale, build, 1_000))),
+    ("ping", |scale| {
+        side_by_side(scale, |build| streams::ping(scale, build, 1))
+    }),
+    ("ping-1000", |scale| {
+        side_by_side(scale, |build| streams::ping(scale, build, 1_000))
+    }),
     // More than a node lets tokio watch directly.
-    ("ping-4000", |scale| side_by_side(scale, |build| streams::ping(scale, build, 4_000))),
+    ("ping-4000", |scale| {
+        side_by_side(scale, |build| streams::ping(scale, build, 4_000))
+    }),
     ("rest-chunk", rest::rest),
     ("rest-lines", rest::lines),
     ("messages", messages::messages),
     ("slow-reader", slow_reader::slow_reader),
-    ("presence-1000", |scale| on_each_build(scale, |build| presence::everybody(scale, build, 1_000))),
-    ("presence-5000", |scale| on_each_build(scale, |build| presence::everybody(scale, build, 5_000))),
-    ("presence-watchers", |scale| side_by_side(scale, |build| presence::watchers(scale, build))),
+    ("presence-1000", |scale| {
+        on_each_build(scale, |build| presence::everybody(scale, build, 1_000))
+    }),
+    ("presence-5000", |scale| {
+        on_each_build(scale, |build| presence::everybody(scale, build, 5_000))
+    }),
+    ("presence-watchers", |scale| {
+        side_by_side(scale, |build| presence::watchers(scale, build))
+    }),
     ("realtime-fan-out", realtime::fan_out),
     ("realtime-idle", realtime::idle),
-    ("connect", |scale| side_by_side(scale, |build| sockets::connects(scale, build))),
+    ("connect", |scale| {
+        side_by_side(scale, |build| sockets::connects(scale, build))
+    }),
     ("idle", sockets::idle),
     ("storm", sockets::storm),
-    ("reconnect", |scale| on_each_build(scale, |build| sockets::reconnect(scale, build))),
+    ("reconnect", |scale| {
+        on_each_build(scale, |build| sockets::reconnect(scale, build))
+    }),
     ("leak", leak::leak),
     ("cluster-fan-out", cluster::fan_out::fan_out),
     ("cluster-streams", cluster::streams::streams),
@@ -189,13 +211,24 @@ fn drive_noting<C: Counts>(
         }
         whole = now_whole;
         let patience = (time * 10).max(Duration::from_secs(3));
-        assert!(begun.elapsed() < patience, "deliveries are missing: {whole} of {sent}");
+        assert!(
+            begun.elapsed() < patience,
+            "deliveries are missing: {whole} of {sent}"
+        );
     }
-    Sample { deliveries: fleet.frames - first, took: begun.elapsed(), latencies }
+    Sample {
+        deliveries: fleet.frames - first,
+        took: begun.elapsed(),
+        latencies,
+    }
 }
 
 fn measure(name: String, sample: Sample, server_cpu: f64, own_cpu: f64) -> Measured {
-    let Sample { deliveries, took, latencies } = sample;
+    let Sample {
+        deliveries,
+        took,
+        latencies,
+    } = sample;
     Measured {
         name,
         per_second: Some(deliveries as f64 / took.as_secs_f64()),

@@ -46,19 +46,47 @@ impl Crowd {
         let step = watchers.div_ceil(CHECKED);
         let fleet = Fleet::with(streams.into_iter().enumerate().map(|(at, stream)| {
             let is_checked = at < watchers && at % step == 0;
-            (stream, if is_checked { Roster::checked() } else { Roster::default() })
+            (
+                stream,
+                if is_checked {
+                    Roster::checked()
+                } else {
+                    Roster::default()
+                },
+            )
         }));
         let informed = vec![false; members];
-        Self { node, agents, fleet, watchers, informed, informed_count: 0 }
+        Self {
+            node,
+            agents,
+            fleet,
+            watchers,
+            informed,
+            informed_count: 0,
+        }
     }
 
     fn take(&mut self, wait: Duration, present: usize) {
-        let Self { fleet, informed, informed_count, watchers, .. } = self;
+        let Self {
+            fleet,
+            informed,
+            informed_count,
+            watchers,
+            ..
+        } = self;
         fleet.take_with(wait, |at, roster, _, _| {
-            let knows = if at < *watchers { roster.known == present } else { roster.joined == 1 };
+            let knows = if at < *watchers {
+                roster.known == present
+            } else {
+                roster.joined == 1
+            };
             if knows != informed[at] {
                 informed[at] = knows;
-                *informed_count = if knows { *informed_count + 1 } else { *informed_count - 1 };
+                *informed_count = if knows {
+                    *informed_count + 1
+                } else {
+                    *informed_count - 1
+                };
             }
         });
     }
@@ -75,8 +103,16 @@ impl Crowd {
                     break;
                 }
             }
-            let payload = if number < self.watchers { "{}" } else { r#"{"presence":"none"}"# };
-            let entry = Entry { topic: TOPIC, payload, ..Entry::default() };
+            let payload = if number < self.watchers {
+                "{}"
+            } else {
+                r#"{"presence":"none"}"#
+            };
+            let entry = Entry {
+                topic: TOPIC,
+                payload,
+                ..Entry::default()
+            };
             self.fleet.send(number, &entry.join_frame());
         }
         begun.elapsed()
@@ -88,7 +124,10 @@ impl Crowd {
         while self.informed_count < members {
             self.take(Duration::from_millis(100), present);
             let late = members - self.informed_count.min(members);
-            assert!(begun.elapsed() < PATIENCE, "{late} of {members} do not know all");
+            assert!(
+                begun.elapsed() < PATIENCE,
+                "{late} of {members} do not know all"
+            );
         }
         begun.elapsed()
     }
@@ -96,7 +135,11 @@ impl Crowd {
     /// Compares what those who are checked were told with who is there.
     fn check(&self, there: &[Agent]) {
         let there: BTreeSet<&str> = there.iter().map(|agent| agent.id.as_str()).collect();
-        let checked = self.fleet.counters().filter(|roster| roster.check(&there)).count();
+        let checked = self
+            .fleet
+            .counters()
+            .filter(|roster| roster.check(&there))
+            .count();
         assert!(checked >= CHECKED - 1, "only {checked} were checked");
     }
 
@@ -153,7 +196,10 @@ pub fn everybody(scale: &Scale, build: &Path, members: usize) -> Vec<Measured> {
         },
         Measured {
             name: format!("{name}, {leaving} leave at once"),
-            note: format!("all others know within {} ms; {left_cpu:.2} s of CPU", leaves.as_millis()),
+            note: format!(
+                "all others know within {} ms; {left_cpu:.2} s of CPU",
+                leaves.as_millis()
+            ),
             ..Measured::default()
         },
     ]

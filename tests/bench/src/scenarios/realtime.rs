@@ -21,7 +21,12 @@ const READERS: usize = 1_000;
 pub fn fan_out(scale: &Scale) -> Vec<Measured> {
     let node = Node::start(&["stream.ack=memory"]);
     let [key] = node.app_keys([&["subscribe", "publish"]]);
-    let mut channel = Fleet::of(door::subscribe(node.address(), 0..READERS + 1, &key, |_| "room".into()));
+    let mut channel = Fleet::of(door::subscribe(
+        node.address(),
+        0..READERS + 1,
+        &key,
+        |_| "room".into(),
+    ));
     channel.settle(Duration::from_millis(300));
     let mut server = Server::Muster(Box::new(node));
     let mut audience = Audience::of(&mut server, READERS);
@@ -29,16 +34,24 @@ pub fn fan_out(scale: &Scale) -> Vec<Measured> {
     let mut rows = Vec::new();
     for window in [1_u64, 16] {
         let ours = Load {
-            name: format!("a channel at /v1, {READERS} subscribers, {window} in flight, of a stream"),
+            name: format!(
+                "a channel at /v1, {READERS} subscribers, {window} in flight, of a stream"
+            ),
             process: server.process(),
             // The answer to who publishes counts as a delivery, here as there.
             run: |time| {
-                drive(&mut channel, READERS as u64 + 1, window, time, |fleet, n| {
-                    let frame = format!(
-                        r#"{{"type":"publish","channel":"room","requestId":"{n}","data":{{"content":"{CONTENT}","kind":"chat","seq":{n}}}}}"#
-                    );
-                    fleet.send(READERS, &raw::text(&frame));
-                })
+                drive(
+                    &mut channel,
+                    READERS as u64 + 1,
+                    window,
+                    time,
+                    |fleet, n| {
+                        let frame = format!(
+                            r#"{{"type":"publish","channel":"room","requestId":"{n}","data":{{"content":"{CONTENT}","kind":"chat","seq":{n}}}}}"#
+                        );
+                        fleet.send(READERS, &raw::text(&frame));
+                    },
+                )
             },
         };
         let base = Load {
@@ -93,23 +106,43 @@ pub fn idle(scale: &Scale) -> Vec<Measured> {
     };
     let join = |node: &mut Node| -> Opened {
         let agents = node.agents(many);
-        let topics: Vec<_> = agents.iter().map(|agent| format!("agent:{}", agent.id)).collect();
+        let topics: Vec<_> = agents
+            .iter()
+            .map(|agent| format!("agent:{}", agent.id))
+            .collect();
         Box::new(move |to, range| {
-            door::open(to, range, |number| Entry::agent(&agents[number].key, &topics[number]))
+            door::open(to, range, |number| {
+                Entry::agent(&agents[number].key, &topics[number])
+            })
         })
     };
     let row = |name: &str, ours: f64, phoenix: f64| {
-        let note = format!("{ours:.2} KiB each, {phoenix:.2} KiB for a Phoenix socket; {many} of them");
-        Measured { name: name.into(), note, ..Measured::default() }
+        let note =
+            format!("{ours:.2} KiB each, {phoenix:.2} KiB for a Phoenix socket; {many} of them");
+        Measured {
+            name: name.into(),
+            note,
+            ..Measured::default()
+        }
     };
-    let shared = weigh(scale, many, subscribe(&["subscribe", "publish"], |_| "room".into()));
+    let shared = weigh(
+        scale,
+        many,
+        subscribe(&["subscribe", "publish"], |_| "room".into()),
+    );
     let tracked = weigh(scale, many, visited);
     let shared_phoenix = weigh(scale, many, read);
-    let own = subscribe(&["subscribe", "publish", "presence"], |number| format!("user-{number}/inbox"));
+    let own = subscribe(&["subscribe", "publish", "presence"], |number| {
+        format!("user-{number}/inbox")
+    });
     let own = weigh(scale, many, own);
     let own_phoenix = weigh(scale, many, join);
     vec![
-        row("idle subscribers of one channel at /v1", shared, shared_phoenix),
+        row(
+            "idle subscribers of one channel at /v1",
+            shared,
+            shared_phoenix,
+        ),
         row("the same, tracked in presence", tracked, shared_phoenix),
         row("idle subscribers of a channel each", own, own_phoenix),
     ]

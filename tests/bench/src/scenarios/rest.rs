@@ -21,30 +21,52 @@ const LINES: usize = 16;
 pub fn rest(scale: &Scale) -> Vec<Measured> {
     let load = format!("chunks by REST, {CONNECTIONS} connections");
     let servers = scale.by_acknowledgement(&load);
-    servers.flat_map(|(name, server)| beside_hyper(scale, name, server, "chunk", 1)).collect()
+    servers
+        .flat_map(|(name, server)| beside_hyper(scale, name, server, "chunk", 1))
+        .collect()
 }
 
 /// Several chunks a request, as JSON lines. The bare server still gets one.
 pub fn lines(scale: &Scale) -> Vec<Measured> {
-    let name =
-        format!("chunks by REST, {CONNECTIONS} connections, {LINES} a request, acknowledged from disk");
+    let name = format!(
+        "chunks by REST, {CONNECTIONS} connections, {LINES} a request, acknowledged from disk"
+    );
     beside_hyper(scale, name, Contender::Own.start(&[]), "chunks", LINES)
 }
 
-fn beside_hyper(scale: &Scale, name: String, mut server: Server, path: &str, chunks: usize) -> Vec<Measured> {
+fn beside_hyper(
+    scale: &Scale,
+    name: String,
+    mut server: Server,
+    path: &str,
+    chunks: usize,
+) -> Vec<Measured> {
     let (client, provider, task) = server.task();
     let (address, bare) = (server.process().address, Process::baseline("bare-http"));
     let path = format!("/api/v1/tasks/{task}/{path}");
-    if matches!(server, Server::Peer { .. }) && !accepts(address, &request(address, &path, &provider.key, 1))
+    if matches!(server, Server::Peer { .. })
+        && !accepts(address, &request(address, &path, &provider.key, 1))
     {
-        return vec![Measured { name, note: "it takes no chunks by REST".into(), ..Measured::default() }];
+        return vec![Measured {
+            name,
+            note: "it takes no chunks by REST".into(),
+            ..Measured::default()
+        }];
     }
-    let reader = door::join(address, CONNECTIONS, &Entry::agent(&client.key, &format!("task_stream:{task}")));
+    let reader = door::join(
+        address,
+        CONNECTIONS,
+        &Entry::agent(&client.key, &format!("task_stream:{task}")),
+    );
     let mut ours = Posting::new(address, &path, &provider.key, chunks, Some(reader));
     let mut base = Posting::new(bare.address, &path, &provider.key, 1, None);
     in_rounds(
         scale,
-        Load { name, process: server.process(), run: |time| ours.post(time) },
+        Load {
+            name,
+            process: server.process(),
+            run: |time| ours.post(time),
+        },
         Load {
             name: format!("bare hyper, {CONNECTIONS} connections"),
             process: &bare,
@@ -66,8 +88,12 @@ fn request(address: SocketAddr, path: &str, key: &str, chunks: usize) -> String 
 /// Whether a server answers a request with success.
 fn accepts(address: SocketAddr, request: &str) -> bool {
     let (mut stream, mut status) = (door::connect(address, 0), [0; 10]);
-    stream.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
-    let asked = stream.write_all(request.as_bytes()).and_then(|()| stream.read_exact(&mut status));
+    stream
+        .set_read_timeout(Some(Duration::from_secs(2)))
+        .unwrap();
+    let asked = stream
+        .write_all(request.as_bytes())
+        .and_then(|()| stream.read_exact(&mut status));
     asked.is_ok() && status == *b"HTTP/1.1 2"
 }
 
@@ -80,15 +106,30 @@ struct Posting {
 }
 
 impl Posting {
-    fn new(address: SocketAddr, path: &str, key: &str, chunks: usize, reader: Option<TcpStream>) -> Self {
+    fn new(
+        address: SocketAddr,
+        path: &str,
+        key: &str,
+        chunks: usize,
+        reader: Option<TcpStream>,
+    ) -> Self {
         let request = request(address, path, key, chunks);
         let is_read = reader.is_some();
-        let posting = (0..CONNECTIONS)
-            .map(|at| (door::connect(address, at), Either::Answers(AnswerCounter::default())));
+        let posting = (0..CONNECTIONS).map(|at| {
+            (
+                door::connect(address, at),
+                Either::Answers(AnswerCounter::default()),
+            )
+        });
         let reader = reader.map(|reader| (reader, Either::Frames(FrameCounter::default())));
         let mut fleet = Fleet::with(posting.chain(reader));
         fleet.settle(Duration::from_millis(300));
-        Self { fleet, request, chunks: chunks as u64, is_read }
+        Self {
+            fleet,
+            request,
+            chunks: chunks as u64,
+            is_read,
+        }
     }
 
     fn post(&mut self, time: Duration) -> Sample {
@@ -99,7 +140,11 @@ impl Posting {
         loop {
             let over = begun.elapsed() >= time;
             if over && answered == sent && (read == sent * self.chunks || !self.is_read) {
-                return Sample { deliveries: answered * self.chunks, took: begun.elapsed(), latencies };
+                return Sample {
+                    deliveries: answered * self.chunks,
+                    took: begun.elapsed(),
+                    latencies,
+                };
             }
             assert!(
                 begun.elapsed() < time * 10,

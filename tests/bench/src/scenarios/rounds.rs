@@ -24,9 +24,13 @@ impl<F: FnMut(Duration) -> Sample> Load<'_, F> {
         let (server, own, wakeups) = (self.process.cpu(), own_cpu(), self.process.wakeups());
         let sample = (self.run)(time);
         let (server, own) = (self.process.cpu() - server, own_cpu() - own);
-        let wakeups = self.process.wakeups().saturating_sub(wakeups) as f64 * 1e3 / sample.deliveries as f64;
+        let wakeups =
+            self.process.wakeups().saturating_sub(wakeups) as f64 * 1e3 / sample.deliveries as f64;
         let note = format!("{wakeups:.1} thread wake-ups per 1,000");
-        Measured { note, ..measure(self.name.clone(), sample, server, own) }
+        Measured {
+            note,
+            ..measure(self.name.clone(), sample, server, own)
+        }
     }
 }
 
@@ -42,15 +46,30 @@ pub fn in_rounds(
             [ours.round(scale.round()), base]
         })
         .collect();
-    let cpu = |[ours, base]: &[Measured; 2]| ours.cpu_per_million.unwrap() / base.cpu_per_million.unwrap();
+    let cpu = |[ours, base]: &[Measured; 2]| {
+        ours.cpu_per_million.unwrap() / base.cpu_per_million.unwrap()
+    };
     let cpu_of_floor = median(pairs.iter().map(cpu));
     let rate = |[ours, base]: &[Measured; 2]| ours.per_second.unwrap() / base.per_second.unwrap();
     pairs.sort_by(|a, b| rate(a).total_cmp(&rate(b)));
     let (least, most) = (rate(&pairs[0]), rate(&pairs[ROUNDS - 1]));
     let of_floor = Some(rate(&pairs[ROUNDS / 2]));
     let [ours, base] = pairs.swap_remove(ROUNDS / 2);
-    let note = format!("{}; rounds from {:.0} to {:.0} %", ours.note, least * 100.0, most * 100.0);
-    [Measured { of_floor, cpu_of_floor: Some(cpu_of_floor), note, ..ours }, base]
+    let note = format!(
+        "{}; rounds from {:.0} to {:.0} %",
+        ours.note,
+        least * 100.0,
+        most * 100.0
+    );
+    [
+        Measured {
+            of_floor,
+            cpu_of_floor: Some(cpu_of_floor),
+            note,
+            ..ours
+        },
+        base,
+    ]
 }
 
 /// Runs a load, which starts its own node, on this build and on those of `--against`, in rounds. Gives each build's
@@ -68,15 +87,22 @@ pub fn side_by_side<S>(scale: &Scale, start: impl Fn(&Path) -> S) -> Vec<Measure
 where
     S: FnMut() -> Option<Vec<Measured>>,
 {
-    let builds = scale.contenders.iter().filter_map(|contender| Some((contender, contender.binary()?)));
-    let mut builds: Vec<_> = builds.map(|(contender, binary)| (contender, binary, Vec::new())).collect();
+    let builds = scale
+        .contenders
+        .iter()
+        .filter_map(|contender| Some((contender, contender.binary()?)));
+    let mut builds: Vec<_> = builds
+        .map(|(contender, binary)| (contender, binary, Vec::new()))
+        .collect();
     for round in 0..if builds.len() == 1 { 1 } else { ROUNDS } {
         let mut order: Vec<_> = builds.iter_mut().collect();
         // Whoever always came second would meet what the first left in the kernel.
         let first = round % order.len();
         order.rotate_left(first);
-        let mut running: VecDeque<_> =
-            order.into_iter().map(|(_, binary, rounds)| (start(binary), rounds)).collect();
+        let mut running: VecDeque<_> = order
+            .into_iter()
+            .map(|(_, binary, rounds)| (start(binary), rounds))
+            .collect();
         while let Some((mut slice, rounds)) = running.pop_front() {
             match slice() {
                 Some(rows) => rounds.push(rows),
@@ -90,17 +116,28 @@ where
     let cpu = |rows: &Vec<Measured>| rows[0].cpu_per_million.unwrap();
     let own: Vec<f64> = builds[0].2.iter().map(cpu).collect();
     let rows = builds.into_iter().flat_map(|(contender, _, mut rounds)| {
-        let mut ratios: Vec<f64> = own.iter().zip(&rounds).map(|(own, rows)| own / cpu(rows)).collect();
+        let mut ratios: Vec<f64> = own
+            .iter()
+            .zip(&rounds)
+            .map(|(own, rows)| own / cpu(rows))
+            .collect();
         ratios.sort_by(f64::total_cmp);
         rounds.sort_by(|a, b| cpu(a).total_cmp(&cpu(b)));
         let mut rows = rounds.swap_remove(ROUNDS / 2);
         if !matches!(contender, Contender::Own) {
             let [least, middle, most] = [0, ROUNDS / 2, ROUNDS - 1].map(|at| ratios[at]);
-            let ratio =
-                format!("this build takes {middle:.2} of its CPU, rounds from {least:.2} to {most:.2}");
-            rows[0].note = [ratio.as_str(), &rows[0].note].join("; ").trim_end_matches("; ").to_owned();
+            let ratio = format!(
+                "this build takes {middle:.2} of its CPU, rounds from {least:.2} to {most:.2}"
+            );
+            rows[0].note = [ratio.as_str(), &rows[0].note]
+                .join("; ")
+                .trim_end_matches("; ")
+                .to_owned();
         }
-        rows.into_iter().map(|row| Measured { name: contender.row(&row.name), ..row })
+        rows.into_iter().map(|row| Measured {
+            name: contender.row(&row.name),
+            ..row
+        })
     });
     rows.collect()
 }

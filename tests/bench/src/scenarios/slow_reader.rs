@@ -40,7 +40,13 @@ impl Slow {
         });
         door::upgrade(&mut stream, to, entry);
         stream.write_all(&entry.join_frame()).unwrap();
-        Self { stream, frames: FrameReader::default(), frame: Vec::new(), last_byte: Instant::now(), seq: 0 }
+        Self {
+            stream,
+            frames: FrameReader::default(),
+            frame: Vec::new(),
+            last_byte: Instant::now(),
+            seq: 0,
+        }
     }
 
     /// One byte, if it is time.
@@ -55,7 +61,9 @@ impl Slow {
         let mut buffer = vec![0; bytes_max];
         let count = self.stream.read(&mut buffer).unwrap();
         assert!(count > 0, "the slow reader was closed at seq {}", self.seq);
-        let Self { frames, frame, seq, .. } = self;
+        let Self {
+            frames, frame, seq, ..
+        } = self;
         frames.feed(&buffer[..count], |part, ends| {
             frame.extend_from_slice(part);
             if ends {
@@ -78,7 +86,10 @@ pub fn slow_reader(scale: &Scale) -> Vec<Measured> {
     let mut node = Node::start(&["stream.ack=memory"]);
     let (client, provider) = (node.agent(), node.agent());
     let task = node.task(&client, &provider);
-    let (topic, own_topic) = (format!("task_stream:{task}"), format!("agent:{}", provider.id));
+    let (topic, own_topic) = (
+        format!("task_stream:{task}"),
+        format!("agent:{}", provider.id),
+    );
     let address = node.address();
     let producer = Entry::agent(&provider.key, &own_topic);
     let mut fleet = Fleet::of(vec![door::join(address, READERS, &producer)]);
@@ -90,13 +101,19 @@ pub fn slow_reader(scale: &Scale) -> Vec<Measured> {
     drop(fleet);
 
     let after = format!(r#"{{"after_seq":{HISTORY}}}"#);
-    let reader = Entry { payload: &after, ..Entry::agent(&client.key, &topic) };
+    let reader = Entry {
+        payload: &after,
+        ..Entry::agent(&client.key, &topic)
+    };
     let mut streams = door::open(address, 0..READERS, |_| reader.clone());
     streams.push(door::join(address, READERS, &producer));
     let mut fleet = Fleet::of(streams);
     fleet.settle(Duration::from_millis(300));
 
-    let all = Entry { payload: r#"{"after_seq":0}"#, ..reader.clone() };
+    let all = Entry {
+        payload: r#"{"after_seq":0}"#,
+        ..reader.clone()
+    };
     let mut rounds = [Rounds::new(), Rounds::new()];
     let mut seq = HISTORY;
     let mut last_slow = None;
@@ -107,14 +124,23 @@ pub fn slow_reader(scale: &Scale) -> Vec<Measured> {
             fleet.settle(Duration::from_millis(300));
             let own = own_cpu();
             let server = node.process.cpu();
-            let Sample { deliveries: frames, took, latencies } =
-                drive(&mut fleet, READERS as u64 + 1, 1, scale.round(), |fleet, n| {
+            let Sample {
+                deliveries: frames,
+                took,
+                latencies,
+            } = drive(
+                &mut fleet,
+                READERS as u64 + 1,
+                1,
+                scale.round(),
+                |fleet, n| {
                     if let Some(slow) = slow.borrow_mut().as_mut() {
                         slow.trickle();
                     }
                     seq += 1;
                     fleet.send(READERS, &chunk_frame(n, &provider.id, &task, CONTENT));
-                });
+                },
+            );
             let rounds = &mut rounds[usize::from(has_slow)];
             rounds.frames += frames;
             rounds.took += took;
@@ -186,7 +212,11 @@ impl Rounds {
     fn row(self, name: String) -> Measured {
         measure(
             name,
-            Sample { deliveries: self.frames, took: self.took, latencies: self.latencies },
+            Sample {
+                deliveries: self.frames,
+                took: self.took,
+                latencies: self.latencies,
+            },
             self.server,
             self.own,
         )

@@ -27,13 +27,22 @@ impl House {
         let mut node = Node::start_build(build, &[]);
         let (client, provider) = (node.agent(), node.agent());
         let topic = format!("task_stream:{}", node.task(&client, &provider));
-        Self { node, client, topic }
+        Self {
+            node,
+            client,
+            topic,
+        }
     }
 
     fn open(&self, numbers: std::ops::Range<usize>) -> Vec<std::net::TcpStream> {
-        let opened =
-            door::open(self.node.address(), numbers, |_| Entry::agent(&self.client.key, &self.topic));
-        assert!(opened.iter().all(|socket| socket.take_error().unwrap().is_none()));
+        let opened = door::open(self.node.address(), numbers, |_| {
+            Entry::agent(&self.client.key, &self.topic)
+        });
+        assert!(
+            opened
+                .iter()
+                .all(|socket| socket.take_error().unwrap().is_none())
+        );
         opened
     }
 
@@ -51,11 +60,18 @@ const CROWD: usize = 64;
 pub fn connects(scale: &Scale, build: &Path) -> impl FnMut() -> Option<Vec<Measured>> + use<> {
     let house = House::new(build);
     // The generator holds the sockets of all builds at once.
-    let builds = scale.contenders.iter().filter_map(Contender::binary).count();
+    let builds = scale
+        .contenders
+        .iter()
+        .filter_map(Contender::binary)
+        .count();
     let count = (scale.many / builds).min(5_000);
     let (mut sockets, mut took, mut server) = (Vec::new(), Duration::ZERO, None);
     move || {
-        let (server, begun) = (*server.get_or_insert_with(|| house.node.process.cpu()), Instant::now());
+        let (server, begun) = (
+            *server.get_or_insert_with(|| house.node.process.cpu()),
+            Instant::now(),
+        );
         let crowd = sockets.len()..count.min(sockets.len() + CROWD);
         sockets.extend(door::open(house.node.address(), crowd, |_| {
             Entry::agent(&house.client.key, &house.topic)
@@ -66,15 +82,26 @@ pub fn connects(scale: &Scale, build: &Path) -> impl FnMut() -> Option<Vec<Measu
         }
         let cpu_ms = (house.node.process.cpu() - server) * 1_000.0 / count as f64;
         let per_second = count as f64 / took.as_secs_f64();
-        let note = format!("{cpu_ms:.3} ms of CPU per socket; {per_second:.0} a second, {CROWD} at a time");
+        let note = format!(
+            "{cpu_ms:.3} ms of CPU per socket; {per_second:.0} a second, {CROWD} at a time"
+        );
         let name = format!("connect and join, {count} sockets");
-        Some(vec![Measured { name, cpu_per_million: Some(cpu_ms * 1_000.0), note, ..Measured::default() }])
+        Some(vec![Measured {
+            name,
+            cpu_per_million: Some(cpu_ms * 1_000.0),
+            note,
+            ..Measured::default()
+        }])
     }
 }
 
 /// What a joined socket weighs right after it was active and once it is quiet, as the slope between a few and many.
 pub fn idle(scale: &Scale) -> Vec<Measured> {
-    scale.contenders.iter().map(|contender| weigh_idle(scale, contender)).collect()
+    scale
+        .contenders
+        .iter()
+        .map(|contender| weigh_idle(scale, contender))
+        .collect()
 }
 
 fn weigh_idle(scale: &Scale, contender: &Contender) -> Measured {
@@ -86,7 +113,9 @@ fn weigh_idle(scale: &Scale, contender: &Contender) -> Measured {
     let mut fleet = Fleet::of(Vec::new());
     let mut held = 0;
     let mut weigh = |count: usize| {
-        for socket in door::open(process.address, held..count, |_| Entry::agent(&client.key, &topic)) {
+        for socket in door::open(process.address, held..count, |_| {
+            Entry::agent(&client.key, &topic)
+        }) {
             fleet.add(socket, FrameCounter::default());
         }
         held = count;
@@ -111,7 +140,11 @@ fn weigh_idle(scale: &Scale, contender: &Contender) -> Measured {
         each(low.0, high.0),
         scale.many
     );
-    Measured { name: contender.row("idle sockets"), note, ..Measured::default() }
+    Measured {
+        name: contender.row("idle sockets"),
+        note,
+        ..Measured::default()
+    }
 }
 
 /// As many sockets as can be: opened, held, dropped, and opened again.
@@ -135,7 +168,11 @@ pub fn storm(scale: &Scale) -> Vec<Measured> {
         mib(house.node.process.peak() as f64)
     );
     let name = format!("storm of {} sockets, twice", scale.many);
-    vec![Measured { name, note, ..Measured::default() }]
+    vec![Measured {
+        name,
+        note,
+        ..Measured::default()
+    }]
 }
 
 /// All clients lose their connections at once and come back at once.
@@ -163,5 +200,10 @@ pub fn reconnect(scale: &Scale, build: &Path) -> Vec<Measured> {
         mib(before as f64)
     );
     let name = format!("reconnect of {count} clients");
-    vec![Measured { name, cpu_per_million: Some(cpu * 1e6 / count as f64), note, ..Measured::default() }]
+    vec![Measured {
+        name,
+        cpu_per_million: Some(cpu * 1e6 / count as f64),
+        note,
+        ..Measured::default()
+    }]
 }

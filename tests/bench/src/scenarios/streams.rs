@@ -22,7 +22,11 @@ const WINDOW: u64 = 200;
 pub fn streams(scale: &Scale) -> Vec<Measured> {
     let count = scale.many.min(2_000);
     let floor = Process::baseline("floor");
-    let mut floor_fleet = Fleet::of((0..count).map(|number| door::connect(floor.address, number)).collect());
+    let mut floor_fleet = Fleet::of(
+        (0..count)
+            .map(|number| door::connect(floor.address, number))
+            .collect(),
+    );
     let mut rows = Vec::new();
     for (name, mut server) in scale.by_acknowledgement(&format!("{count} streams")) {
         let run = emitter(&mut server, count);
@@ -35,7 +39,15 @@ pub fn streams(scale: &Scale) -> Vec<Measured> {
                 })
             },
         };
-        rows.extend(in_rounds(scale, Load { name, process: server.process(), run }, base));
+        rows.extend(in_rounds(
+            scale,
+            Load {
+                name,
+                process: server.process(),
+                run,
+            },
+            base,
+        ));
     }
     rows
 }
@@ -44,12 +56,24 @@ pub fn streams(scale: &Scale) -> Vec<Measured> {
 fn emitter(server: &mut Server, count: usize) -> impl FnMut(Duration) -> Sample + use<> {
     let (client, address) = (server.agent(), server.process().address);
     let providers: Vec<_> = (0..PROVIDERS).map(|_| server.agent()).collect();
-    let tasks = server.tasks(&client, (0..count).map(|number| &providers[number % PROVIDERS]));
-    let topics: Vec<String> = tasks.iter().map(|task| format!("task_stream:{task}")).collect();
-    let mut streams = door::open(address, 0..count, |number| Entry::agent(&client.key, &topics[number]));
+    let tasks = server.tasks(
+        &client,
+        (0..count).map(|number| &providers[number % PROVIDERS]),
+    );
+    let topics: Vec<String> = tasks
+        .iter()
+        .map(|task| format!("task_stream:{task}"))
+        .collect();
+    let mut streams = door::open(address, 0..count, |number| {
+        Entry::agent(&client.key, &topics[number])
+    });
     for (number, provider) in providers.iter().enumerate() {
         let topic = format!("agent:{}", provider.id);
-        streams.push(door::join(address, number, &Entry::agent(&provider.key, &topic)));
+        streams.push(door::join(
+            address,
+            number,
+            &Entry::agent(&provider.key, &topic),
+        ));
     }
     let mut fleet = Fleet::of(streams);
     fleet.settle(Duration::from_millis(300));
@@ -58,9 +82,15 @@ fn emitter(server: &mut Server, count: usize) -> impl FnMut(Duration) -> Sample 
         let sample = drive(&mut fleet, 2, WINDOW, time, |fleet, n| {
             let at = usize::try_from(n).unwrap() % count;
             let provider = at % PROVIDERS;
-            fleet.send(count + provider, &chunk_frame(n, &providers[provider].id, &tasks[at], CONTENT));
+            fleet.send(
+                count + provider,
+                &chunk_frame(n, &providers[provider].id, &tasks[at], CONTENT),
+            );
         });
-        Sample { deliveries: sample.deliveries / 2, ..sample }
+        Sample {
+            deliveries: sample.deliveries / 2,
+            ..sample
+        }
     }
 }
 
@@ -68,17 +98,24 @@ fn emitter(server: &mut Server, count: usize) -> impl FnMut(Duration) -> Sample 
 const SLICES: u32 = 60;
 
 /// Sockets that ask one after another and wait for the answer, so that each heartbeat wakes the node.
-pub fn ping(scale: &Scale, build: &Path, count: usize) -> impl FnMut() -> Option<Vec<Measured>> + use<> {
+pub fn ping(
+    scale: &Scale,
+    build: &Path,
+    count: usize,
+) -> impl FnMut() -> Option<Vec<Measured>> + use<> {
     let mut node = Node::start_build(build, &[]);
     let agent = node.agent();
-    let mut fleet = Fleet::of(door::open(node.address(), 0..count, |_| Entry::agent(&agent.key, "")));
+    let mut fleet = Fleet::of(door::open(node.address(), 0..count, |_| {
+        Entry::agent(&agent.key, "")
+    }));
     let beat = raw::text(r#"[null,"1","phoenix","heartbeat",{}]"#);
     let (mut all, mut server, mut own) = (Sample::default(), 0.0, 0.0);
     let (time, mut left) = (scale.time / SLICES, SLICES);
     move || {
         let before = (node.process.cpu(), own_cpu());
-        let send =
-            |fleet: &mut Fleet, n| fleet.send(usize::try_from(all.deliveries + n).unwrap() % count, &beat);
+        let send = |fleet: &mut Fleet, n| {
+            fleet.send(usize::try_from(all.deliveries + n).unwrap() % count, &beat)
+        };
         let sample = drive(&mut fleet, 1, 1, time, send);
         own += own_cpu() - before.1;
         server += node.process.cpu() - before.0;

@@ -1,6 +1,14 @@
 //! A real PostgreSQL server for tests, in a folder of its own, on a port of its own. It ends with whoever started it.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
-#![allow(clippy::disallowed_methods, reason = "tests measure real time and read the environment")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a test that cannot go on ends"
+)]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "tests measure real time and read the environment"
+)]
 
 mod template;
 
@@ -42,8 +50,16 @@ impl Server {
     pub fn start_with(settings: &[&str]) -> Self {
         let folder = server_folder();
         template::copy_to(&folder.path().join("data"));
-        let settings = settings.iter().map(|setting| (*setting).to_owned()).collect();
-        let mut server = Self { port: free_port(), folder, settings, child: None };
+        let settings = settings
+            .iter()
+            .map(|setting| (*setting).to_owned())
+            .collect();
+        let mut server = Self {
+            port: free_port(),
+            folder,
+            settings,
+            child: None,
+        };
         server.launch();
         server
     }
@@ -53,17 +69,33 @@ impl Server {
     pub fn standby(&self) -> Self {
         let folder = server_folder();
         let mut copy = unprivileged_command(&program("pg_basebackup"));
-        copy.args(["--write-recovery-conf", "--wal-method=stream", "--checkpoint=fast", "--no-sync"]);
-        copy.arg("--pgdata").arg(folder.path().join("data")).arg("--dbname").arg(self.url("postgres"));
+        copy.args([
+            "--write-recovery-conf",
+            "--wal-method=stream",
+            "--checkpoint=fast",
+            "--no-sync",
+        ]);
+        copy.arg("--pgdata")
+            .arg(folder.path().join("data"))
+            .arg("--dbname")
+            .arg(self.url("postgres"));
         check(&mut copy);
-        let mut standby = Self { port: free_port(), folder, settings: self.settings.clone(), child: None };
+        let mut standby = Self {
+            port: free_port(),
+            folder,
+            settings: self.settings.clone(),
+            child: None,
+        };
         standby.launch();
         standby
     }
 
     /// Has commits wait until a standby has them too, or no longer; comes back when that holds.
     pub fn confirm_by_standby(&self, confirmed: bool) {
-        self.set("synchronous_standby_names", if confirmed { "*" } else { "" });
+        self.set(
+            "synchronous_standby_names",
+            if confirmed { "*" } else { "" },
+        );
         let sql = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'";
         let end = Instant::now() + PATIENCE;
         while confirmed && self.query("postgres", sql) != "1" {
@@ -80,7 +112,12 @@ impl Server {
 
     /// Makes a standby the server that takes writes.
     pub fn promote(&self) {
-        assert_eq!(self.query("postgres", "SELECT pg_promote(true, 60)"), "t", "{}", self.log());
+        assert_eq!(
+            self.query("postgres", "SELECT pg_promote(true, 60)"),
+            "t",
+            "{}",
+            self.log()
+        );
     }
 
     /// Its folder, which belongs to whoever the server runs as.
@@ -91,19 +128,43 @@ impl Server {
 
     /// Starts it, after it was stopped, on the same port and data.
     pub fn launch(&mut self) {
-        let log = std::fs::File::options().create(true).append(true).open(self.log_path()).unwrap();
+        let log = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(self.log_path())
+            .unwrap();
         let mut command = server_command();
-        command.arg("-D").arg(self.folder.path().join("data")).arg("-k").arg(self.folder.path());
-        command.args(["-p", &self.port.to_string(), "-c", "listen_addresses=127.0.0.1"]);
+        command
+            .arg("-D")
+            .arg(self.folder.path().join("data"))
+            .arg("-k")
+            .arg(self.folder.path());
+        command.args([
+            "-p",
+            &self.port.to_string(),
+            "-c",
+            "listen_addresses=127.0.0.1",
+        ]);
         command.args(["-c", "max_connections=200", "-c", "shared_buffers=32MB"]);
         for setting in &self.settings {
             command.args(["-c", setting]);
         }
-        self.child = Some(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap());
+        self.child = Some(
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(log)
+                .spawn()
+                .unwrap(),
+        );
         let end = Instant::now() + PATIENCE;
         while !self.psql("postgres", "SELECT 1").status.success() {
             let exited = self.child.as_mut().unwrap().try_wait().unwrap();
-            assert!(exited.is_none() && Instant::now() < end, "PostgreSQL did not start:\n{}", self.log());
+            assert!(
+                exited.is_none() && Instant::now() < end,
+                "PostgreSQL did not start:\n{}",
+                self.log()
+            );
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -114,9 +175,13 @@ impl Server {
     }
 
     fn stop(&mut self, mode: &str) {
-        let Some(mut child) = self.child.take() else { return };
+        let Some(mut child) = self.child.take() else {
+            return;
+        };
         let mut command = unprivileged_command(&program("pg_ctl"));
-        command.args(["stop", "--silent", "--mode", mode, "--pgdata"]).arg(self.folder.path().join("data"));
+        command
+            .args(["stop", "--silent", "--mode", mode, "--pgdata"])
+            .arg(self.folder.path().join("data"));
         let stopped = command.output();
         if !stopped.is_ok_and(|output| output.status.success()) {
             let _gone = child.kill();
@@ -127,38 +192,63 @@ impl Server {
     /// Adds a database; gives its URL.
     #[must_use]
     pub fn database(&self, name: &str) -> String {
-        let output = self.psql("postgres", &format!("CREATE DATABASE {name} TEMPLATE template0"));
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let output = self.psql(
+            "postgres",
+            &format!("CREATE DATABASE {name} TEMPLATE template0"),
+        );
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         self.url(name)
     }
 
     /// Adds a copy of a database, whose connections are ended for that; gives the copy's URL.
     #[must_use]
     pub fn copy_database(&self, original: &str, name: &str) -> String {
-        let end =
-            format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{original}'");
+        let end = format!(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{original}'"
+        );
         let _ended = self.query("postgres", &end);
-        let _none = self.query("postgres", &format!("CREATE DATABASE {name} TEMPLATE {original}"));
+        let _none = self.query(
+            "postgres",
+            &format!("CREATE DATABASE {name} TEMPLATE {original}"),
+        );
         self.url(name)
     }
 
     /// The URL of a database.
     #[must_use]
     pub fn url(&self, database: &str) -> String {
-        format!("postgres://postgres:{PASSWORD}@127.0.0.1:{}/{database}", self.port)
+        format!(
+            "postgres://postgres:{PASSWORD}@127.0.0.1:{}/{database}",
+            self.port
+        )
     }
 
     /// Runs SQL in a database, as its superuser; gives what it printed.
     #[must_use]
     pub fn query(&self, database: &str, sql: &str) -> String {
         let output = self.psql(database, sql);
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         String::from_utf8(output.stdout).unwrap().trim().to_owned()
     }
 
     fn psql(&self, database: &str, sql: &str) -> Output {
         Command::new(program("psql"))
-            .args(["--no-psqlrc", "--quiet", "--tuples-only", "--no-align", "--command", sql])
+            .args([
+                "--no-psqlrc",
+                "--quiet",
+                "--tuples-only",
+                "--no-align",
+                "--command",
+                sql,
+            ])
             .arg(self.url(database))
             .output()
             .unwrap()
@@ -183,7 +273,10 @@ impl Drop for Server {
 
 /// A temporary folder that belongs to whoever the server runs as.
 fn server_folder() -> tempfile::TempDir {
-    let folder = tempfile::Builder::new().prefix("muster-postgres-").tempdir().unwrap();
+    let folder = tempfile::Builder::new()
+        .prefix("muster-postgres-")
+        .tempdir()
+        .unwrap();
     hand_over(folder.path());
     folder
 }
@@ -199,13 +292,22 @@ pub fn hand_over(path: &Path) {
 fn unprivileged() -> Option<(u32, u32)> {
     let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
     let ids = |name: &str| {
-        let mut fields = users.lines().find(|line| line.starts_with(&format!("{name}:")))?.split(':').skip(2);
+        let mut fields = users
+            .lines()
+            .find(|line| line.starts_with(&format!("{name}:")))?
+            .split(':')
+            .skip(2);
         Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
     };
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let is_root =
-        status.lines().any(|line| line.starts_with("Uid:") && line.split_whitespace().nth(2) == Some("0"));
-    is_root.then(|| ids("postgres").or_else(|| ids("nobody")).expect("a user other than root"))
+    let is_root = status
+        .lines()
+        .any(|line| line.starts_with("Uid:") && line.split_whitespace().nth(2) == Some("0"));
+    is_root.then(|| {
+        ids("postgres")
+            .or_else(|| ids("nobody"))
+            .expect("a user other than root")
+    })
 }
 
 fn unprivileged_command(program: &Path) -> Command {
@@ -222,7 +324,11 @@ fn server_command() -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "INT"]);
     if let Some((user, group)) = unprivileged() {
-        command.args([format!("--reuid={user}"), format!("--regid={group}"), "--clear-groups".into()]);
+        command.args([
+            format!("--reuid={user}"),
+            format!("--regid={group}"),
+            "--clear-groups".into(),
+        ]);
     }
     command.arg("--").arg(program("postgres")).current_dir("/");
     command
@@ -230,10 +336,16 @@ fn server_command() -> Command {
 
 /// A program of the newest PostgreSQL that is installed.
 fn program(name: &str) -> PathBuf {
-    let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let versions = std::fs::read_dir("/usr/lib/postgresql")
+        .into_iter()
+        .flatten()
+        .flatten();
     let mut versions: Vec<(u32, PathBuf)> = versions
         .filter_map(|entry| {
-            Some((entry.file_name().to_str()?.parse().ok()?, entry.path().join("bin").join(name)))
+            Some((
+                entry.file_name().to_str()?.parse().ok()?,
+                entry.path().join("bin").join(name),
+            ))
         })
         .filter(|(_, path)| path.exists())
         .collect();
@@ -243,9 +355,14 @@ fn program(name: &str) -> PathBuf {
 
 /// Runs a command that must succeed; gives its output.
 fn check(command: &mut Command) -> Vec<u8> {
-    let output =
-        command.output().unwrap_or_else(|error| panic!("{command:?}: {error}: is PostgreSQL installed?"));
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    let output = command
+        .output()
+        .unwrap_or_else(|error| panic!("{command:?}: {error}: is PostgreSQL installed?"));
+    assert!(
+        output.status.success(),
+        "{command:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     output.stdout
 }
 

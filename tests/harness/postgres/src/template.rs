@@ -6,8 +6,13 @@ use std::process::Command;
 
 use crate::{check, hand_over, program, server_folder, unprivileged, unprivileged_command};
 
-const INITDB: [&str; 5] =
-    ["--username=postgres", "--auth=scram-sha-256", "--encoding=UTF8", "--no-locale", "--no-sync"];
+const INITDB: [&str; 5] = [
+    "--username=postgres",
+    "--auth=scram-sha-256",
+    "--encoding=UTF8",
+    "--no-locale",
+    "--no-sync",
+];
 
 /// The verifier of [`crate::PASSWORD`] with one iteration. An unoptimised client is slow at the usual 4,096.
 const VERIFIER: &str = "SCRAM-SHA-256$1:bXVzdGVyLXRlc3Rz$hQX18PGMOFYmM16Tz65EsmzNH8gOYksSSbNQx8MF/tw=:\
@@ -27,7 +32,9 @@ fn path() -> PathBuf {
     let version = check(Command::new(program("initdb")).arg("--version"));
     let mut hasher = DefaultHasher::new();
     (version, unprivileged(), INITDB, VERIFIER).hash(&mut hasher);
-    std::env::current_exe().unwrap().with_file_name(format!("postgres-template-{:016x}", hasher.finish()))
+    std::env::current_exe()
+        .unwrap()
+        .with_file_name(format!("postgres-template-{:016x}", hasher.finish()))
 }
 
 /// The template appears whole, by a rename. Of several processes that create it at once, the first wins.
@@ -38,7 +45,14 @@ fn create(template: &Path) {
     std::fs::write(&password, VERIFIER).unwrap();
     hand_over(&password);
     let mut initdb = unprivileged_command(&program("initdb"));
-    check(initdb.args(INITDB).arg("--pwfile").arg(&password).arg("--pgdata").arg(&data));
+    check(
+        initdb
+            .args(INITDB)
+            .arg("--pwfile")
+            .arg(&password)
+            .arg("--pgdata")
+            .arg(&data),
+    );
 
     let staging = tempfile::tempdir_in(template.parent().unwrap()).unwrap();
     let staged = staging.path().join("data");

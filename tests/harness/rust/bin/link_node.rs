@@ -1,6 +1,11 @@
 //! A node that is nothing but its links, for tests of these: prints what comes as lines of JSON, and does what it is told on
 //! standard input. Settings of `[cluster]` and `[limits]` are its arguments, as NAME=VALUE.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a test that cannot go on ends"
+)]
 #![allow(clippy::print_stdout, reason = "this is how the test hears of it")]
 
 use std::sync::Arc;
@@ -47,7 +52,11 @@ struct Printer {
 }
 
 fn publish(topic: &str, event: &str, payload: Json) -> Message {
-    Message::Publish { topic: topic.into(), event: event.into(), payload }
+    Message::Publish {
+        topic: topic.into(),
+        event: event.into(),
+        payload,
+    }
 }
 
 impl Receiver for Printer {
@@ -57,10 +66,24 @@ impl Receiver for Printer {
             Event::Down(key) => json!({ "event": "down", "node": key.to_string() }),
             Event::Reset(key) => json!({ "event": "reset", "node": key.to_string() }),
             Event::Message(key, message) => {
-                let Message::Publish { topic, event, payload } = *message else { return };
+                let Message::Publish {
+                    topic,
+                    event,
+                    payload,
+                } = *message
+                else {
+                    return;
+                };
                 match topic.as_str() {
                     "ping" => {
-                        self.nodes.send(&key, Message::Publish { topic: "pong".into(), event, payload });
+                        self.nodes.send(
+                            &key,
+                            Message::Publish {
+                                topic: "pong".into(),
+                                event,
+                                payload,
+                            },
+                        );
                         return;
                     }
                     "pong" => {
@@ -96,33 +119,64 @@ async fn main() {
             None => is_quiet = argument == "quiet",
         }
     }
-    let config = load(&Sources { flags, ..Sources::default() }).expect("settings");
-    logging::start(&LogConfig { format: LogFormat::Text, ..config.log.clone() }).unwrap();
+    let config = load(&Sources {
+        flags,
+        ..Sources::default()
+    })
+    .expect("settings");
+    logging::start(&LogConfig {
+        format: LogFormat::Text,
+        ..config.log.clone()
+    })
+    .unwrap();
     let mut registry = metric_definitions::registry();
     let metrics = ClusterMetrics::register(&mut registry);
     let system = system_clock::environment();
-    let clock = Arc::new(MovableClock { system: system.clock, advanced_ms: AtomicU64::new(0) });
+    let clock = Arc::new(MovableClock {
+        system: system.clock,
+        advanced_ms: AtomicU64::new(0),
+    });
     let environment = Environment::new(clock.clone(), system.entropy);
-    let opened =
-        muster_cluster::open(&config.cluster, cluster_secret(), &config.limits, &environment, metrics).await;
+    let opened = muster_cluster::open(
+        &config.cluster,
+        cluster_secret(),
+        &config.limits,
+        &environment,
+        metrics,
+    )
+    .await;
     let nodes = match opened {
         Ok(nodes) => nodes,
         Err(error) => {
-            println!("{}", json!({ "event": "failed", "error": error.to_string() }));
+            println!(
+                "{}",
+                json!({ "event": "failed", "error": error.to_string() })
+            );
             return;
         }
     };
     let (pongs, _) = watch::channel(0);
-    let printer =
-        Arc::new(Printer { nodes: nodes.clone(), pongs: pongs.clone(), taken: AtomicU64::new(0), is_quiet });
+    let printer = Arc::new(Printer {
+        nodes: nodes.clone(),
+        pongs: pongs.clone(),
+        taken: AtomicU64::new(0),
+        is_quiet,
+    });
     nodes.start(printer.clone());
-    println!("{}", json!({ "event": "started", "node": nodes.me().to_string() }));
+    println!(
+        "{}",
+        json!({ "event": "started", "node": nodes.me().to_string() })
+    );
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     while let Ok(Some(line)) = lines.next_line().await {
         let words: Vec<&str> = line.split_whitespace().collect();
         let to = |name: &str| -> Option<NodeKey> {
             let members = nodes.members().borrow().clone();
-            members.nodes.iter().map(|member| member.key.clone()).find(|key| key.name == name)
+            members
+                .nodes
+                .iter()
+                .map(|member| member.key.clone())
+                .find(|key| key.name == name)
         };
         match words[..] {
             // From a number on, so many messages of so many bytes.
@@ -131,11 +185,15 @@ async fn main() {
                 let payload = Json::of(&"x".repeat(bytes.parse().unwrap()));
                 let key = to(name);
                 let is_taken = |n: u64| {
-                    key.as_ref()
-                        .is_some_and(|key| nodes.send(key, publish("t", &n.to_string(), payload.clone())))
+                    key.as_ref().is_some_and(|key| {
+                        nodes.send(key, publish("t", &n.to_string(), payload.clone()))
+                    })
                 };
                 let taken = (first..first + count).filter(|n| is_taken(*n)).count();
-                println!("{}", json!({ "event": "sent", "taken": taken, "refused": count - taken as u64 }));
+                println!(
+                    "{}",
+                    json!({ "event": "sent", "taken": taken, "refused": count - taken as u64 })
+                );
             }
             ["ping", name, count] => {
                 let (key, mut heard) = (to(name).expect("up"), pongs.subscribe());
@@ -150,16 +208,27 @@ async fn main() {
                 println!("{}", json!({ "event": "pinged", "fastest_us": fastest_us }));
             }
             ["advance", ms] => {
-                clock.advanced_ms.fetch_add(ms.parse().unwrap(), Ordering::Relaxed);
+                clock
+                    .advanced_ms
+                    .fetch_add(ms.parse().unwrap(), Ordering::Relaxed);
             }
             ["taken"] => {
-                println!("{}", json!({ "event": "taken", "count": printer.taken.load(Ordering::Relaxed) }));
+                println!(
+                    "{}",
+                    json!({ "event": "taken", "count": printer.taken.load(Ordering::Relaxed) })
+                );
             }
             ["status"] => println!("{}", json!({ "event": "status", "status": nodes.status() })),
             ["remotable"] => {
-                println!("{}", json!({ "event": "remotable", "count": Nodes::remotable_actors() }))
+                println!(
+                    "{}",
+                    json!({ "event": "remotable", "count": Nodes::remotable_actors() })
+                )
             }
-            ["metrics"] => println!("{}", json!({ "event": "metrics", "text": metrics_text(&registry) })),
+            ["metrics"] => println!(
+                "{}",
+                json!({ "event": "metrics", "text": metrics_text(&registry) })
+            ),
             ["drain"] => nodes.drain(),
             ["close"] => break,
             _ => panic!("what is {line:?}?"),

@@ -1,7 +1,8 @@
 //! What the tests expect of the library of every language.
 
 use muster_agents::{
-    Agent, Args, Closed, Connection, Context, Error, Message, Result, Source, Stream, Upgrade, Value, json,
+    Agent, Args, Closed, Connection, Context, Error, Message, Result, Source, Stream, Upgrade,
+    Value, json,
 };
 use serde::{Deserialize, Serialize};
 
@@ -12,14 +13,24 @@ pub struct Dialogue;
 impl Agent for Dialogue {
     type State = ();
 
-    async fn on_connect(&self, _: &Context<Self>, connection: &Connection, upgrade: &Upgrade) -> Result {
+    async fn on_connect(
+        &self,
+        _: &Context<Self>,
+        connection: &Connection,
+        upgrade: &Upgrade,
+    ) -> Result {
         if upgrade.header("Authorization").is_none() {
             connection.close(4000, "Unauthorized");
         }
         Ok(())
     }
 
-    async fn on_message(&self, _: &Context<Self>, connection: &Connection, message: Message) -> Result {
+    async fn on_message(
+        &self,
+        _: &Context<Self>,
+        connection: &Connection,
+        message: Message,
+    ) -> Result {
         connection.try_send(message)
     }
 
@@ -42,7 +53,12 @@ impl Agent for Slow {
         connection.try_send("welcome")
     }
 
-    async fn on_message(&self, _: &Context<Self>, connection: &Connection, message: Message) -> Result {
+    async fn on_message(
+        &self,
+        _: &Context<Self>,
+        connection: &Connection,
+        message: Message,
+    ) -> Result {
         connection.try_send(message)
     }
 }
@@ -62,18 +78,35 @@ impl Agent for Counter {
     }
 
     fn validate(&self, next: &Count, _: Source<'_>) -> Result {
-        if next.count > 1e6 { Err(Error::new("too many")) } else { Ok(()) }
-    }
-
-    async fn on_state_changed(&self, context: &Context<Self>, state: &Count, source: Source<'_>) -> Result {
-        match source {
-            _ if context.name() != "watched" => Ok(()),
-            Source::Server => context.broadcast(format!("{} by the server", state.count)),
-            Source::Client(writer) => context.broadcast(format!("{} by {}", state.count, writer.id())),
+        if next.count > 1e6 {
+            Err(Error::new("too many"))
+        } else {
+            Ok(())
         }
     }
 
-    async fn call(&self, context: &Context<Self>, method: &str, args: Args, out: &Stream) -> Result<Value> {
+    async fn on_state_changed(
+        &self,
+        context: &Context<Self>,
+        state: &Count,
+        source: Source<'_>,
+    ) -> Result {
+        match source {
+            _ if context.name() != "watched" => Ok(()),
+            Source::Server => context.broadcast(format!("{} by the server", state.count)),
+            Source::Client(writer) => {
+                context.broadcast(format!("{} by {}", state.count, writer.id()))
+            }
+        }
+    }
+
+    async fn call(
+        &self,
+        context: &Context<Self>,
+        method: &str,
+        args: Args,
+        out: &Stream,
+    ) -> Result<Value> {
         Ok(match method {
             "add" => {
                 let (by,): (f64,) = args.read()?;

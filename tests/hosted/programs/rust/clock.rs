@@ -11,24 +11,43 @@ pub struct Clock;
 impl Agent for Clock {
     type State = ();
 
-    async fn call(&self, context: &Context<Self>, method: &str, args: Args, _: &Stream) -> Result<Value> {
+    async fn call(
+        &self,
+        context: &Context<Self>,
+        method: &str,
+        args: Args,
+        _: &Stream,
+    ) -> Result<Value> {
         let (value,): (Value,) = args.read()?;
-        let (text, time) =
-            (value.as_str().unwrap_or_default(), Duration::from_millis(value.as_u64().unwrap_or(0)));
+        let (text, time) = (
+            value.as_str().unwrap_or_default(),
+            Duration::from_millis(value.as_u64().unwrap_or(0)),
+        );
         let when: Schedule = match method {
             "at" => When::At(UNIX_EPOCH + time).into(),
             "after" => When::After(time).into(),
             "every" => When::Every(time).into(),
             "cron" => When::Cron(text.into()).into(),
-            "failing" => Schedule::from(When::After(time)).id("named").attempts(2).backoff(time, time),
+            "failing" => Schedule::from(When::After(time))
+                .id("named")
+                .attempts(2)
+                .backoff(time, time),
             "queue" => return context.queue(method, value).await.map(|item| json!(item)),
             "list" => return context.timers().await.map(|timers| json!(timers)),
             "get" => return context.timer(text).await.map(|timer| json!(timer)),
-            "clear" => return context.cancel_timers(|timer| timer.call == text).await.map(Value::from),
+            "clear" => {
+                return context
+                    .cancel_timers(|timer| timer.call == text)
+                    .await
+                    .map(Value::from);
+            }
             "cancel" => return context.cancel_timer(text).await.map(Value::from),
             _ => return Err(Error::no_such_method(method)),
         };
-        context.schedule(when, method, value).await.map(|timer| json!(timer))
+        context
+            .schedule(when, method, value)
+            .await
+            .map(|timer| json!(timer))
     }
 
     async fn on_timer(&self, context: &Context<Self>, timer: &Timer) -> Result {

@@ -1,5 +1,9 @@
 //! The agents that `tests/hosted/rust.test.mjs` talks to.
-#![allow(clippy::print_stdout, clippy::panic, reason = "the tests read the output, and ask for panics")]
+#![allow(
+    clippy::print_stdout,
+    clippy::panic,
+    reason = "the tests read the output, and ask for panics"
+)]
 
 mod basics;
 mod clock;
@@ -20,7 +24,10 @@ async fn sleep(ms: u64) {
 
 #[tokio::main]
 async fn main() -> Result {
-    let sleepy = Options { sleep_after: Duration::from_millis(200), ..Options::default() };
+    let sleepy = Options {
+        sleep_after: Duration::from_millis(200),
+        ..Options::default()
+    };
     Host::from_env()?
         .class("DialogueAgent", |_| basics::Dialogue)
         .class("Slow", |_| basics::Slow)
@@ -30,13 +37,46 @@ async fn main() -> Result {
         .class("Room", Room::new)
         .class_with("Clock", sleepy.clone(), |_| clock::Clock)
         .class_with("Sleepy", sleepy, Room::new)
-        .class_with("Again", Options { again: true, ..Options::default() }, Room::new)
-        .class_with("Raw", Options { raw: true, ..Options::default() }, Room::new)
-        .class_with("Nameless", Options { identity: false, ..Options::default() }, Room::new)
-        .class_with("Private", Options { access: Access::Credential, ..Options::default() }, Room::new)
-        .class_with("Worker", Options { marketplace: Some("desk".into()), ..Options::default() }, |_| {
-            worker::Worker
-        })
+        .class_with(
+            "Again",
+            Options {
+                again: true,
+                ..Options::default()
+            },
+            Room::new,
+        )
+        .class_with(
+            "Raw",
+            Options {
+                raw: true,
+                ..Options::default()
+            },
+            Room::new,
+        )
+        .class_with(
+            "Nameless",
+            Options {
+                identity: false,
+                ..Options::default()
+            },
+            Room::new,
+        )
+        .class_with(
+            "Private",
+            Options {
+                access: Access::Credential,
+                ..Options::default()
+            },
+            Room::new,
+        )
+        .class_with(
+            "Worker",
+            Options {
+                marketplace: Some("desk".into()),
+                ..Options::default()
+            },
+            |_| worker::Worker,
+        )
         .run()
         .await
 }

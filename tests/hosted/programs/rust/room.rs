@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use muster_agents::{
-    Admission, Agent, Args, Connection, Context, Error, KeepAlive, Message, Request, Response, Result,
-    Stream, Upgrade, Value, json,
+    Admission, Agent, Args, Connection, Context, Error, KeepAlive, Message, Request, Response,
+    Result, Stream, Upgrade, Value, json,
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -22,13 +22,26 @@ pub struct Room {
 
 impl Room {
     pub fn new(name: &str) -> Self {
-        let start = format!("{name}-{}-{}", std::process::id(), STARTS.fetch_add(1, Ordering::Relaxed));
-        Self { start, gate: Notify::new(), awake: Mutex::default() }
+        let start = format!(
+            "{name}-{}-{}",
+            std::process::id(),
+            STARTS.fetch_add(1, Ordering::Relaxed)
+        );
+        Self {
+            start,
+            gate: Notify::new(),
+            awake: Mutex::default(),
+        }
     }
 
     fn about(&self, context: &Context<Self>) -> Result<Value> {
         let describe = |one: &Connection| {
-            Ok(json!([one.tags(), one.state::<Value>()?, one.is_readonly(), one.is_protocol_enabled()]))
+            Ok(json!([
+                one.tags(),
+                one.state::<Value>()?,
+                one.is_readonly(),
+                one.is_protocol_enabled()
+            ]))
         };
         Ok(json!({
             "start": self.start,
@@ -81,7 +94,12 @@ impl Agent for Room {
         Ok(())
     }
 
-    async fn on_message(&self, context: &Context<Self>, connection: &Connection, message: Message) -> Result {
+    async fn on_message(
+        &self,
+        context: &Context<Self>,
+        connection: &Connection,
+        message: Message,
+    ) -> Result {
         match message.as_text() {
             Some("wait") if !context.is_again() => {
                 connection.send("waiting");
@@ -92,7 +110,12 @@ impl Agent for Room {
             Some("huge") => connection.send(vec![0; 1024 * 1024 + 1]),
             Some("others") => return context.broadcast_except(message, [connection]),
             Some("all") => return context.broadcast(message),
-            Some("red") => return context.tagged("red").iter().try_for_each(|one| one.try_send("red")),
+            Some("red") => {
+                return context
+                    .tagged("red")
+                    .iter()
+                    .try_for_each(|one| one.try_send("red"));
+            }
             Some("farewell") => {
                 let (own, connection) = (context.clone(), connection.clone());
                 context.spawn(async move {
@@ -106,16 +129,33 @@ impl Agent for Room {
         connection.try_send(message)
     }
 
-    async fn on_error(&self, context: &Context<Self>, connection: Option<&Connection>, error: &Error) {
-        println!("on_error {} {}: {error}", context.name(), connection.map_or("-", Connection::id));
+    async fn on_error(
+        &self,
+        context: &Context<Self>,
+        connection: Option<&Connection>,
+        error: &Error,
+    ) {
+        println!(
+            "on_error {} {}: {error}",
+            context.name(),
+            connection.map_or("-", Connection::id)
+        );
     }
 
     async fn on_request(&self, context: &Context<Self>, _: &Request) -> Result<Response> {
         Response::json(200, self.about(context)?)
     }
 
-    async fn call(&self, context: &Context<Self>, method: &str, args: Args, out: &Stream) -> Result<Value> {
-        let connection = context.connection().ok_or_else(|| Error::new("only for clients"));
+    async fn call(
+        &self,
+        context: &Context<Self>,
+        method: &str,
+        args: Args,
+        out: &Stream,
+    ) -> Result<Value> {
+        let connection = context
+            .connection()
+            .ok_or_else(|| Error::new("only for clients"));
         match method {
             "about" => return self.about(context),
             "set" => context.set_state(args.read::<(Value,)>()?.0)?,

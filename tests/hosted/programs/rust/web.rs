@@ -25,9 +25,12 @@ impl Agent for Echo {
         let made = &self.mebibytes_made;
         Ok(match request.path().rsplit('/').next() {
             Some("parts") => Response::streamed(200, parts),
-            Some("broken") => {
-                Response::streamed(200, parts.take(2).chain(stream::iter([Err(Error::new("secret"))])))
-            }
+            Some("broken") => Response::streamed(
+                200,
+                parts
+                    .take(2)
+                    .chain(stream::iter([Err(Error::new("secret"))])),
+            ),
             Some("long") => {
                 let made = made.clone();
                 let parts = stream::iter(0..200).map(move |number: u8| {

@@ -7,7 +7,12 @@ pub struct Worker;
 impl Agent for Worker {
     type State = ();
 
-    async fn on_task(&self, context: &Context<Self>, task: &Task, out: &TaskStream) -> Result<Value> {
+    async fn on_task(
+        &self,
+        context: &Context<Self>,
+        task: &Task,
+        out: &TaskStream,
+    ) -> Result<Value> {
         out.send("working").await?;
         match task.input["do"].as_str() {
             Some("fail") => return Err(Error::new("it cannot be done")),

@@ -8,13 +8,22 @@ use muster_agents::{Result, Value, json};
 async fn refuses_deep(task: &Task, operation: &str) -> bool {
     let deep = (0..100).fold(json!(0), |inner, _| Value::Array(vec![inner]));
     match operation {
-        "part" => task.part(json!({ "type": "data", "name": "a", "data": deep })).await.is_err(),
+        "part" => task
+            .part(json!({ "type": "data", "name": "a", "data": deep }))
+            .await
+            .is_err(),
         "keep state" => task.keep(deep).is_err(),
         "ask default" => task.ask::<Value>("a").default(deep).await.is_err(),
         "call input" => task.call("script", deep).await.is_err(),
         "call beside another" => {
-            let (good, bad) = (task.call("script", json!({ "options": [] })), task.call("script", deep));
-            matches!(tokio::join!(good.into_future(), bad.into_future()), (Ok(_), Err(_)))
+            let (good, bad) = (
+                task.call("script", json!({ "options": [] })),
+                task.call("script", deep),
+            );
+            matches!(
+                tokio::join!(good.into_future(), bad.into_future()),
+                (Ok(_), Err(_))
+            )
         }
         "map input" => task.map("script", [deep]).next().await.is_err(),
         other => panic!("unknown operation: {other}"),
@@ -32,10 +41,15 @@ pub async fn execute(task: &Task, operation: &str, value: &str) -> Result<Value>
         "map input" => task.map("script", [bad]).next().await.is_err(),
         "start input" => task.start("script", bad).await.is_err(),
         "post input" => task.post(bad).await.is_err(),
-        "schedule input" => task.schedule("a", "script", bad).cron("0 0 1 1 *").await.is_err(),
+        "schedule input" => task
+            .schedule("a", "script", bad)
+            .cron("0 0 1 1 *")
+            .await
+            .is_err(),
         "keep state" => task.keep(bad).is_err(),
         other => panic!("unknown operation: {other}"),
     };
     let outcome = if has_failed { "raised" } else { "accepted" };
-    task.step("afterwards", || async { Ok(outcome.into()) }).await
+    task.step("afterwards", || async { Ok(outcome.into()) })
+        .await
 }

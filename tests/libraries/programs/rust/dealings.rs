@@ -9,12 +9,19 @@ use muster_agents::{Result, Value, Worker, json};
 use crate::{handle, list, ms, report, schedules, text};
 
 pub fn add_handlers(worker: Worker, settings: &Value) -> Worker {
-    let (sells, slots) = (&settings["sells"], settings["slots"].as_u64().unwrap() as usize);
+    let (sells, slots) = (
+        &settings["sells"],
+        settings["slots"].as_u64().unwrap() as usize,
+    );
     let handlers = Arc::new(settings["handlers"].clone());
     let handler = move |task: Task| handle(task, Arc::clone(&handlers));
-    let options = HandlerOptions::slots(slots).price(text(&sells["price"])).floor(text(&sells["floor"]));
+    let options = HandlerOptions::slots(slots)
+        .price(text(&sells["price"]))
+        .floor(text(&sells["floor"]));
     let worker = worker.task_with(text(&sells["capability"]), options, handler.clone());
-    worker.on("note", slots, handler.clone()).on("vote", slots, handler)
+    worker
+        .on("note", slots, handler.clone())
+        .on("vote", slots, handler)
 }
 
 async fn hire(task: &Task, op: &Value, terms: &Value, script: &Value) -> Result<Value> {
@@ -22,7 +29,9 @@ async fn hire(task: &Task, op: &Value, terms: &Value, script: &Value) -> Result<
         Some(capability) => task.discover(capability).await?,
         None => Vec::new(),
     };
-    let mut target: Target = agents.first().map_or_else(|| text(&terms["to"]).into(), Into::into);
+    let mut target: Target = agents
+        .first()
+        .map_or_else(|| text(&terms["to"]).into(), Into::into);
     let mut capability = terms["capability"].as_str();
     if let Some(offer) = terms["offer"].as_str() {
         report(task, "begun", op, &Value::Null, None);
@@ -36,7 +45,13 @@ async fn hire(task: &Task, op: &Value, terms: &Value, script: &Value) -> Result<
             }
             deal => deal?,
         };
-        report(task, "returned", op, &json!({ "id": deal.agreement_id, "amount": deal.amount }), None);
+        report(
+            task,
+            "returned",
+            op,
+            &json!({ "id": deal.agreement_id, "amount": deal.amount }),
+            None,
+        );
         target = (&deal).into();
     }
     let mut call = task.call_to(target, json!({ "options": script }));
@@ -60,10 +75,15 @@ pub async fn execute(task: &Task, name: &str, [a, b, c]: [&Value; 3]) -> Result<
         "hire" => Box::pin(hire(task, a, b, c)).await?,
         "charge" => Box::pin(task.charge(text(a))).await?.into(),
         "send" => Box::pin(task.send(text(a), text(b), text(c))).await?.into(),
-        "publish" => Box::pin(task.publish(text(a), text(b))).await.map(|_| Value::Null)?,
+        "publish" => Box::pin(task.publish(text(a), text(b)))
+            .await
+            .map(|_| Value::Null)?,
         "vote" => {
             let options: Vec<_> = list(&c["options"]).iter().map(text).collect();
-            task.vote(text(a), text(b), &options).timeout(ms(&c["timeoutMs"])).await?.into()
+            task.vote(text(a), text(b), &options)
+                .timeout(ms(&c["timeoutMs"]))
+                .await?
+                .into()
         }
         other => Box::pin(schedules::execute(task, other, [a, b, c])).await?,
     })

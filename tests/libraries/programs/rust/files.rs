@@ -17,7 +17,10 @@ async fn attachments(task: &Task, mode: &str) -> Result<Value> {
         _ => HistoryFiles::Content,
     };
     let history = task.history_with(mode, None, None).await?;
-    let parts = history.iter().flat_map(|message| &message.parts).filter(|part| part["type"] == "file");
+    let parts = history
+        .iter()
+        .flat_map(|message| &message.parts)
+        .filter(|part| part["type"] == "file");
     let urls: Vec<_> = parts
         .map(|part| text(&part["url"]))
         .map(|url| json!([url[..url.len().min(300)], url.len()]))
@@ -25,7 +28,11 @@ async fn attachments(task: &Task, mode: &str) -> Result<Value> {
     let messages = history.openai();
     let texts: Vec<_> = messages
         .iter()
-        .map(|message| message["content"][0].get("text").unwrap_or(&message["content"]))
+        .map(|message| {
+            message["content"][0]
+                .get("text")
+                .unwrap_or(&message["content"])
+        })
         .collect();
     Ok(json!({ "urls": urls, "texts": texts }))
 }
@@ -50,7 +57,11 @@ pub async fn execute(task: &Task, name: &str, [a, b]: [&Value; 2]) -> Result<Val
         "file" => json!(task.file(made()).await?),
         "handOn" => {
             let file = task.upload(made()).await?;
-            task.call("script", json!({ "deep": [file], "options": [["readAll"]] })).await?
+            task.call(
+                "script",
+                json!({ "deep": [file], "options": [["readAll"]] }),
+            )
+            .await?
         }
         "fileUrl" => task.file_url(&task.files()[0]).await?.into(),
         "attachments" => Box::pin(attachments(task, text(a))).await?,
@@ -61,7 +72,11 @@ pub async fn execute(task: &Task, name: &str, [a, b]: [&Value; 2]) -> Result<Val
 pub async fn request(muster: &Client, name: &str, [a, b, c]: [&Value; 3]) -> Result<Value> {
     Ok(match (name, text(a)) {
         ("upload", "path") => json!(muster.upload(Upload::path(text(b))).await?),
-        ("upload", "bytes") => json!(muster.upload(Upload::bytes(text(c), std::fs::read(text(b))?)).await?),
+        ("upload", "bytes") => json!(
+            muster
+                .upload(Upload::bytes(text(c), std::fs::read(text(b))?))
+                .await?
+        ),
         ("upload", _) => {
             let reader = std::io::Cursor::new(std::fs::read(text(b))?);
             json!(muster.upload(Upload::stream(text(c), reader)).await?)
@@ -70,9 +85,13 @@ pub async fn request(muster: &Client, name: &str, [a, b, c]: [&Value; 3]) -> Res
         ("download", url) => muster.download(&File::of(url), text(b)).await?.into(),
         ("fileUrl", url) => muster.file_url(&File::of(url)).await?.into(),
         ("attach", said) => {
-            let submission = muster.submit("script", said).field("options", c["options"].clone());
-            let submission =
-                c["conversation"].as_str().into_iter().fold(submission, |it, name| it.conversation(name));
+            let submission = muster
+                .submit("script", said)
+                .field("options", c["options"].clone());
+            let submission = c["conversation"]
+                .as_str()
+                .into_iter()
+                .fold(submission, |it, name| it.conversation(name));
             list(b)
                 .iter()
                 .fold(submission, |it, file| it.file(&File::from(file.clone())))

@@ -46,7 +46,10 @@ fn filtered(discovery: Discovery, filters: &Value) -> Discovery {
 }
 
 fn shown(agents: &[DiscoveredAgent]) -> Value {
-    agents.iter().map(|agent| json!({ "id": agent.id, "capability": agent.capability })).collect()
+    agents
+        .iter()
+        .map(|agent| json!({ "id": agent.id, "capability": agent.capability }))
+        .collect()
 }
 
 async fn agent(given: &Value, discover: impl Fn(&str) -> Discovery) -> Result<Target> {
@@ -57,13 +60,19 @@ async fn agent(given: &Value, discover: impl Fn(&str) -> Discovery) -> Result<Ta
 }
 
 async fn negotiate(task: &Task, seller: &Value, options: &Value) -> Result<Deal> {
-    let negotiation =
-        task.negotiate(agent(seller, |name| task.discover(name)).await?, text(&options["offer"]));
-    with(negotiation, options, |negotiation, name, value| match name {
-        "limit" => negotiation.limit(text(value)),
-        "capability" => negotiation.capability(text(value)),
-        _ => negotiation,
-    })
+    let negotiation = task.negotiate(
+        agent(seller, |name| task.discover(name)).await?,
+        text(&options["offer"]),
+    );
+    with(
+        negotiation,
+        options,
+        |negotiation, name, value| match name {
+            "limit" => negotiation.limit(text(value)),
+            "capability" => negotiation.capability(text(value)),
+            _ => negotiation,
+        },
+    )
     .await
 }
 
@@ -97,9 +106,14 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
     Ok(match text(name) {
         "value" => a.clone(),
         "list" => run_each(task, rest).await?.into(),
-        "all" => try_join_all(rest.iter().map(|branch| run(task, branch))).await?.into(),
+        "all" => try_join_all(rest.iter().map(|branch| run(task, branch)))
+            .await?
+            .into(),
         "try" => run(task, a).await.unwrap_or_else(failure),
-        "step" => task.step_with(Step::new(text(a)).id(text(a)), || run(task, b)).await?,
+        "step" => {
+            task.step_with(Step::new(text(a)).id(text(a)), || run(task, b))
+                .await?
+        }
         "note" => note(task, a).into(),
         "facts" => {
             let facts = json!({
@@ -115,7 +129,13 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
             note(task, &facts);
             facts
         }
-        "pick" => run(task, &b[task.input()[text(a)].to_string().trim_matches('"')]).await?,
+        "pick" => {
+            run(
+                task,
+                &b[task.input()[text(a)].to_string().trim_matches('"')],
+            )
+            .await?
+        }
         "gate" => {
             while !std::fs::exists(text(a))? {
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -129,25 +149,38 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "discover" => shown(&filtered(task.discover(text(a)), b).await?),
         "negotiate" => json!(negotiate(task, a, b).await?),
         "call" => {
-            let call = with(task.call_to(target(task, a).await?, b), c, |call, name, value| match name {
-                "capability" => call.capability(text(value)),
-                "price" => call.price(text(value)),
-                "up_to" => call.up_to(text(value)),
-                "stream" if value == true => call.stream(),
-                _ => call.field(name, value.clone()),
-            });
+            let call = with(
+                task.call_to(target(task, a).await?, b),
+                c,
+                |call, name, value| match name {
+                    "capability" => call.capability(text(value)),
+                    "price" => call.price(text(value)),
+                    "up_to" => call.up_to(text(value)),
+                    "stream" if value == true => call.stream(),
+                    _ => call.field(name, value.clone()),
+                },
+            );
             call.await?
         }
-        "first" => tokio::select! { result = run(task, a) => result?, result = run(task, b) => result? },
+        "first" => {
+            tokio::select! { result = run(task, a) => result?, result = run(task, b) => result? }
+        }
         "map" => {
             let mut map = task.map(text(a), [b]).field("capability", c.clone());
-            map.next().await?.map(|result| result.output).transpose()?.into()
+            map.next()
+                .await?
+                .map(|result| result.output)
+                .transpose()?
+                .into()
         }
         "send" => task.send(target(task, a).await?, text(b), c).await?.into(),
         "publish" => task.publish(text(a), b).await?.into(),
         "vote" => {
             let timeout = Duration::from_secs(d.as_u64().unwrap());
-            task.vote(text(a), text(b), &texts(c)).timeout(timeout).await?.into()
+            task.vote(text(a), text(b), &texts(c))
+                .timeout(timeout)
+                .await?
+                .into()
         }
         "charge" => task.charge(text(a)).await?.into(),
         other => panic!("unknown instruction {other}"),
@@ -161,10 +194,18 @@ async fn request(muster: &Client, command: &Value) -> Result<Value> {
         "discover" => shown(&filtered(muster.agents(text(a)), b).await?),
         "run" => {
             let submission = muster.submit_to(target.await?, b);
-            with(submission, c, |all, name, value| all.field(name, value.clone())).await?.result().await?
+            with(submission, c, |all, name, value| {
+                all.field(name, value.clone())
+            })
+            .await?
+            .result()
+            .await?
         }
         "send" if d.is_null() => muster.send(target.await?, text(b), c).await?.into(),
-        "send" => muster.send_with_key(target.await?, text(b), c, text(d)).await?.into(),
+        "send" => muster
+            .send_with_key(target.await?, text(b), c, text(d))
+            .await?
+            .into(),
         "balance" => json!(muster.balance().await?),
         "analytics" => json!(muster.analytics(None).await?),
         "team" => muster.create_team(text(a), &texts(b)).await?.id.into(),
@@ -205,7 +246,11 @@ pub async fn main() -> Result {
     let settings: Value = std::env::args().nth(2).unwrap().parse()?;
     if settings.is_object() {
         let worker = Worker::from_env()?.drain_timeout(Duration::from_secs(1));
-        return list(&settings["handlers"]).iter().fold(worker, add_handler).run().await;
+        return list(&settings["handlers"])
+            .iter()
+            .fold(worker, add_handler)
+            .run()
+            .await;
     }
     let muster = Client::from_env()?;
     for command in list(&settings) {

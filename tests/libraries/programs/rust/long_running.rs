@@ -35,13 +35,23 @@ fn shown(reason: Option<StopReason>) -> String {
 
 fn wait_in_thread(task: Task) -> Result<Value> {
     note(&task, "began");
-    note(&task, &format!("thread stopped {}", shown(task.wait_for_stop(Duration::MAX))));
+    note(
+        &task,
+        &format!(
+            "thread stopped {}",
+            shown(task.wait_for_stop(Duration::MAX))
+        ),
+    );
     Err(Error::new("the thread was stopped"))
 }
 
 async fn defer(task: &Task, script: &Value, when: &Value) -> Result<Cleanup> {
     let deferring = task.defer("script", json!({ "options": script }));
-    if when == "unsuccessful" { deferring.if_unsuccessful().await } else { deferring.await }
+    if when == "unsuccessful" {
+        deferring.if_unsuccessful().await
+    } else {
+        deferring.await
+    }
 }
 
 pub async fn execute(task: &Task, name: &str, [a, b, c]: [&Value; 3]) -> Result<Value> {
@@ -52,7 +62,12 @@ pub async fn execute(task: &Task, name: &str, [a, b, c]: [&Value; 3]) -> Result<
             run(task, c).await?;
             cleanup.withdraw().await?.into()
         }
-        "outcome" => json!(task.outcome().map(|end| (end.task_id, end.status, end.output, end.error))),
+        "outcome" => {
+            json!(
+                task.outcome()
+                    .map(|end| (end.task_id, end.status, end.output, end.error))
+            )
+        }
         "moved" => task.moved().into(),
         "gate" => {
             while !is_open(a) {
@@ -73,16 +88,22 @@ pub async fn execute(task: &Task, name: &str, [a, b, c]: [&Value; 3]) -> Result<
             });
             run(task, a).await?
         }
-        "threadStep" => task.step(text(a), || task.run_blocking(wait_in_thread)).await?,
+        "threadStep" => {
+            task.step(text(a), || task.run_blocking(wait_in_thread))
+                .await?
+        }
         "exit" => panic!("the tool gave up"),
         // Only Rust has the next two.
         "onThread" => {
             let script = a.clone();
-            task.run_blocking(move |task| Handle::current().block_on(run(&task, &script))).await?
+            task.run_blocking(move |task| Handle::current().block_on(run(&task, &script)))
+                .await?
         }
         "spawnIgnoringErrors" => {
             let (task, script) = (task.clone(), a.clone());
-            tokio::spawn(async move { run(&task, &script).await }).await?.unwrap_or_default()
+            tokio::spawn(async move { run(&task, &script).await })
+                .await?
+                .unwrap_or_default()
         }
         other => Box::pin(scenarios::execute(task, other, [a, b, c])).await?,
     })
@@ -90,7 +111,9 @@ pub async fn execute(task: &Task, name: &str, [a, b, c]: [&Value; 3]) -> Result<
 
 async fn observe(
     label: String,
-    Invocation { kind, name, task, .. }: Invocation,
+    Invocation {
+        kind, name, task, ..
+    }: Invocation,
     next: Next,
 ) -> Result<Value> {
     note(&task, &format!("{label} enters {kind} {name}"));

@@ -65,19 +65,25 @@ impl Drop for Unwinds<'_> {
 
 fn step_of(options: &Value) -> Step {
     let step = Step::new(text(&options["name"]));
-    options.as_object().unwrap().iter().fold(step, |step, (name, value)| match name.as_str() {
-        "id" => step.id(text(value)),
-        "formerly" => step.formerly(text(value)),
-        "retries" => step.retries(value.as_u64().unwrap() as u32),
-        "backoffMs" => step.backoff(ms(value)),
-        "timeoutMs" => step.timeout(ms(value)),
-        _ => step,
-    })
+    options
+        .as_object()
+        .unwrap()
+        .iter()
+        .fold(step, |step, (name, value)| match name.as_str() {
+            "id" => step.id(text(value)),
+            "formerly" => step.formerly(text(value)),
+            "retries" => step.retries(value.as_u64().unwrap() as u32),
+            "backoffMs" => step.backoff(ms(value)),
+            "timeoutMs" => step.timeout(ms(value)),
+            _ => step,
+        })
 }
 
 async fn map(task: &Task, scripts: &[Value], limit: &Value, each: &Value) -> Result<Value> {
     let inputs = scripts.iter().map(|script| json!({ "options": script }));
-    let mut children = task.map("script", inputs).limit(limit.as_u64().unwrap() as usize);
+    let mut children = task
+        .map("script", inputs)
+        .limit(limit.as_u64().unwrap() as usize);
     let mut results = vec![Value::Null; scripts.len()];
     while let Some(end) = children.next().await? {
         results[end.index] = end.output.unwrap_or_else(|error| error.to_string().into());
@@ -93,13 +99,25 @@ fn run<'a>(task: &'a Task, script: &'a Value) -> BoxFuture<'a, Result<Value>> {
             results.push(Box::pin(execute(task, instruction)).await?);
         }
         results.retain(|result| !result.is_null());
-        Ok(if results.len() > 1 { results.into() } else { results.pop().into() })
+        Ok(if results.len() > 1 {
+            results.into()
+        } else {
+            results.pop().into()
+        })
     })
 }
 
 async fn handle(task: Task, handlers: Arc<Value>) -> Result<Value> {
     let is_named = handlers.is_object() && !task.text().is_empty();
-    run(&task, if is_named { &handlers[task.text()] } else { task.options() }).await
+    run(
+        &task,
+        if is_named {
+            &handlers[task.text()]
+        } else {
+            task.options()
+        },
+    )
+    .await
 }
 
 async fn event(task: &Task, instruction: &Value) -> Result<Value> {
@@ -114,7 +132,10 @@ async fn event(task: &Task, instruction: &Value) -> Result<Value> {
         }
         _ if timeout.is_null() => receive.await?.body,
         _ if otherwise.is_null() => receive.timeout(ms(timeout)).await?.body,
-        _ => receive.within(ms(timeout)).await?.map_or(otherwise.clone(), |event| event.body),
+        _ => receive
+            .within(ms(timeout))
+            .await?
+            .map_or(otherwise.clone(), |event| event.body),
     })
 }
 
@@ -125,11 +146,16 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "part" => task.part(a.clone()).await?.into(),
         "step" | "closure" => task.step(text(a), || run(task, b)).await?,
         "stepWith" => task.step_with(step_of(a), || run(task, b)).await?,
-        "stepOf" => task.step_with(Step::new(text(a)).id(b), || run(task, b)).await?,
+        "stepOf" => {
+            task.step_with(Step::new(text(a)).id(b), || run(task, b))
+                .await?
+        }
         "key" => note(task, &format!("key {}", task.idempotency_key().await?)).into(),
         "race" => {
             let branches = list(instruction)[1..].iter();
-            let race = branches.fold(task.race(), |race, one| race.branch(text(&one[0]), run(task, &one[1])));
+            let race = branches.fold(task.race(), |race, one| {
+                race.branch(text(&one[0]), run(task, &one[1]))
+            });
             json!(race.await?)
         }
         "map" => map(task, list(a), b, c).await?,
@@ -148,7 +174,10 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
             all.into()
         }
         "history" => shown(&task.history().await?),
-        "state" => task.state::<Value>().await?.map_or(0.into(), |state| state["n"].clone()),
+        "state" => task
+            .state::<Value>()
+            .await?
+            .map_or(0.into(), |state| state["n"].clone()),
         "keep" => task.keep(json!({ "n": a }))?.into(),
         "recent" => shown(&recent(task, a).await?)["texts"].take(),
         "place" => json!([task.conversation(), task.metadata()["org"]]),
@@ -157,10 +186,23 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "acquire" => task.acquire(a.clone()).await?.into(),
         "sorry" => return Err(Error::for_user(text(a))),
         "tag" => json!(task.tag(text(a))),
-        "fields" => json!([task.text(), task.attempt(), task.user(), task.claims()["plan"]]),
-        "all" => try_join_all(list(instruction)[1..].iter().map(|branch| run(task, branch))).await?.into(),
+        "fields" => json!([
+            task.text(),
+            task.attempt(),
+            task.user(),
+            task.claims()["plan"]
+        ]),
+        "all" => try_join_all(
+            list(instruction)[1..]
+                .iter()
+                .map(|branch| run(task, branch)),
+        )
+        .await?
+        .into(),
         "first" => run(task, if task.attempt() == 1 { a } else { b }).await?,
-        "try" => run(task, a).await.unwrap_or_else(|error| error.to_string().into()),
+        "try" => run(task, a)
+            .await
+            .unwrap_or_else(|error| error.to_string().into()),
         "finally" => {
             let _unwinds = Unwinds(task);
             run(task, a).await?
@@ -179,7 +221,9 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "fatal" => return Err(Error::fatal(text(a))),
         "retry" => return Err(Error::retry(ms(a))),
         "later" => return Err(Error::retry_later(ms(a))),
-        "once" if std::fs::File::create_new(format!("once-{}", text(a))).is_ok() => run(task, b).await?,
+        "once" if std::fs::File::create_new(format!("once-{}", text(a))).is_ok() => {
+            run(task, b).await?
+        }
         "once" => Value::Null,
         "log" => log_to_task(log::Level::Warn, text(a)).into(),
         "deep" => (0..a.as_u64().unwrap()).fold(json!(0), |inner, _| json!([inner])),
@@ -189,7 +233,12 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "note" => note(task, text(a)).into(),
         "pause" => sleep(ms(a)).await.into(),
         "block" => std::thread::sleep(ms(a)).into(),
-        "trace" => opentelemetry::Context::current().span().span_context().trace_id().to_string().into(),
+        "trace" => opentelemetry::Context::current()
+            .span()
+            .span_context()
+            .trace_id()
+            .to_string()
+            .into(),
         name @ ("files" | "read" | "readAll" | "file" | "handOn" | "fileUrl" | "attachments") => {
             Box::pin(files::execute(task, name, [a, b])).await?
         }
@@ -204,11 +253,14 @@ async fn request(muster: &Client, task: &mut TaskHandle, instruction: &Value) ->
         "submit" => {
             let fields = c.as_object().into_iter().flatten();
             let submission =
-                fields.fold(muster.submit(text(a), b), |submission, (name, value)| match name.as_str() {
-                    "conversation" => submission.conversation(text(value)),
-                    "user" => submission.user(text(value)),
-                    _ => submission.field(name, value.clone()),
-                });
+                fields.fold(
+                    muster.submit(text(a), b),
+                    |submission, (name, value)| match name.as_str() {
+                        "conversation" => submission.conversation(text(value)),
+                        "user" => submission.user(text(value)),
+                        _ => submission.field(name, value.clone()),
+                    },
+                );
             *task = submission.await?;
             json!(task.id)
         }
@@ -246,7 +298,10 @@ async fn request(muster: &Client, task: &mut TaskHandle, instruction: &Value) ->
         "answer" => task.answer(text(a), b).await?.into(),
         "send" => task.send(text(a)).await?.into(),
         "event" => task.notify_with_key(text(a), b, text(c)).await?.into(),
-        "notify" => muster.notify_with_key(a.clone(), text(b), c, text(&instruction[4])).await?.into(),
+        "notify" => muster
+            .notify_with_key(a.clone(), text(b), c, text(&instruction[4]))
+            .await?
+            .into(),
         "cancel" => task.cancel().await?.into(),
         "retry" => {
             *task = task.retry_from(a.clone()).await?;
@@ -261,15 +316,24 @@ async fn request(muster: &Client, task: &mut TaskHandle, instruction: &Value) ->
         "history" => shown(&conversation().history().await?)["texts"].take(),
         "lists" => shown(&conversation().history().await?),
         "instruct" => {
-            *task = conversation().instruct(c).field("options", instruction[4].clone()).await?;
+            *task = conversation()
+                .instruct(c)
+                .field("options", instruction[4].clone())
+                .await?;
             Value::Null
         }
         "stop" => conversation().stop().await?.into(),
         "delete" => conversation().delete().await?.into(),
-        "discover" => muster.discover(text(a)).await?.iter().map(|agent| agent["online"].clone()).collect(),
-        "token" => {
-            muster.user_token_with(text(a), &[text(b)], c.clone(), Duration::from_secs(600)).await?.into()
-        }
+        "discover" => muster
+            .discover(text(a))
+            .await?
+            .iter()
+            .map(|agent| agent["online"].clone())
+            .collect(),
+        "token" => muster
+            .user_token_with(text(a), &[text(b)], c.clone(), Duration::from_secs(600))
+            .await?
+            .into(),
         other => return control(muster, other, [a, b, c]).await,
     })
 }
@@ -278,17 +342,33 @@ async fn control(muster: &Client, name: &str, [a, b, c]: [&Value; 3]) -> Result<
     Ok(match name {
         "taggedToken" => {
             let lifetime = Duration::from_secs(600);
-            muster.user_token_with_tags(text(a), &[text(b)], Value::Null, c.clone(), lifetime).await?.into()
+            muster
+                .user_token_with_tags(text(a), &[text(b)], Value::Null, c.clone(), lifetime)
+                .await?
+                .into()
         }
         "tasks" => {
-            let tasks = muster.tasks(a.clone(), b.as_u64().unwrap() as usize).await?;
-            tasks.iter().map(|task| task["input"]["n"].clone()).collect()
+            let tasks = muster
+                .tasks(a.clone(), b.as_u64().unwrap() as usize)
+                .await?;
+            tasks
+                .iter()
+                .map(|task| task["input"]["n"].clone())
+                .collect()
         }
         "openQuestions" => json!(muster.questions(a.clone()).await?),
-        "rename" => muster.conversation(text(a)).user(text(b)).rename(text(c)).await?.into(),
+        "rename" => muster
+            .conversation(text(a))
+            .user(text(b))
+            .rename(text(c))
+            .await?
+            .into(),
         "titles" => {
             let conversations = muster.conversations(a.as_str(), b.as_str(), 100).await?;
-            conversations.iter().map(|conversation| conversation["title"].clone()).collect()
+            conversations
+                .iter()
+                .map(|conversation| conversation["title"].clone())
+                .collect()
         }
         "bulk" => {
             let mut request = b.clone();
@@ -298,7 +378,12 @@ async fn control(muster: &Client, name: &str, [a, b, c]: [&Value; 3]) -> Result<
         }
         "rule" => muster.rule(text(a), b.clone()).await?["every_ms"].take(),
         "usage" => muster.usage(a.clone()).await?.into(),
-        "rules" => muster.rules().await?.iter().map(|rule| rule["name"].clone()).collect(),
+        "rules" => muster
+            .rules()
+            .await?
+            .iter()
+            .map(|rule| rule["name"].clone())
+            .collect(),
         "deleteRule" => muster.delete_rule(text(a)).await?.into(),
         "upload" | "read" | "download" | "fileUrl" | "attach" => {
             Box::pin(files::request(muster, name, [a, b, c])).await?
@@ -315,7 +400,9 @@ async fn recent(task: &Task, bound: &Value) -> Result<History> {
 }
 
 async fn read_key() -> Result<String> {
-    Ok(std::fs::read_to_string(std::env::var_os("KEY_FILE").unwrap())?)
+    Ok(std::fs::read_to_string(
+        std::env::var_os("KEY_FILE").unwrap(),
+    )?)
 }
 
 fn failure(error: &Error) -> Value {
@@ -333,20 +420,33 @@ async fn main() -> Result {
         return fleet::main().await;
     }
     let settings: Value = std::env::args().nth(1).unwrap().parse()?;
-    let (url, has_key_fn) = (muster_agents::settings::url(), std::env::var_os("KEY_FILE").is_some());
+    let (url, has_key_fn) = (
+        muster_agents::settings::url(),
+        std::env::var_os("KEY_FILE").is_some(),
+    );
     if settings.is_array() {
-        let muster = if has_key_fn { Client::with_key_fn(&url, read_key) } else { Client::from_env() }?;
+        let muster = if has_key_fn {
+            Client::with_key_fn(&url, read_key)
+        } else {
+            Client::from_env()
+        }?;
         let mut task = muster.task("none");
         for instruction in list(&settings) {
             let result = Box::pin(request(&muster, &mut task, instruction)).await;
-            println!("{}", json!({ "result": result.unwrap_or_else(|error| failure(&error)) }));
+            println!(
+                "{}",
+                json!({ "result": result.unwrap_or_else(|error| failure(&error)) })
+            );
         }
         return Ok(());
     }
     let number = |value: &Value| value.as_u64().unwrap() as u32;
     let options = HandlerOptions::slots(number(&settings["slots"]) as usize);
-    let options =
-        settings.as_object().unwrap().iter().fold(options, |options, (name, value)| match name.as_str() {
+    let options = settings
+        .as_object()
+        .unwrap()
+        .iter()
+        .fold(options, |options, (name, value)| match name.as_str() {
             "version" => options.version(number(value)),
             "continues" => options.continues(&list(value).iter().map(number).collect::<Vec<_>>()),
             "timeoutMs" => options.timeout(ms(value)),
@@ -354,14 +454,32 @@ async fn main() -> Result {
             "stickyMs" => options.sticky_for(ms(value)),
             _ => options,
         });
-    let worker = if has_key_fn { Worker::with_key_fn(&url, read_key) } else { Worker::from_env() }?;
-    let worker = if settings["typed"] == true { typed::add_handlers(worker) } else { worker };
-    let worker = if settings["probe"] == true { worker.task("probe", 1, async |_| Ok(())) } else { worker };
-    let worker = if settings["sells"].is_null() { worker } else { dealings::add_handlers(worker, &settings) };
+    let worker = if has_key_fn {
+        Worker::with_key_fn(&url, read_key)
+    } else {
+        Worker::from_env()
+    }?;
+    let worker = if settings["typed"] == true {
+        typed::add_handlers(worker)
+    } else {
+        worker
+    };
+    let worker = if settings["probe"] == true {
+        worker.task("probe", 1, async |_| Ok(()))
+    } else {
+        worker
+    };
+    let worker = if settings["sells"].is_null() {
+        worker
+    } else {
+        dealings::add_handlers(worker, &settings)
+    };
     let handlers = Arc::new(settings["handlers"].clone());
     long_running::configure(worker, &settings)
         .drain_timeout(ms(&settings["drainMs"]))
-        .task_with(text(&settings["capability"]), options, move |task| handle(task, Arc::clone(&handlers)))
+        .task_with(text(&settings["capability"]), options, move |task| {
+            handle(task, Arc::clone(&handlers))
+        })
         .run()
         .await
 }

@@ -19,14 +19,29 @@ async fn pass_bad_value(task: &Task, id: &str, place: &str, kind: &str) -> Resul
     match (place, kind) {
         ("result", "deep") => task.step(id, async || Ok(deep)).await.map(drop),
         ("result", _) => task.step(id, async || Ok(foreign)).await.map(drop),
-        ("input", "deep") => {
-            task.call("script", json!({ "options": [], "value": deep })).id(id).await.map(drop)
-        }
+        ("input", "deep") => task
+            .call("script", json!({ "options": [], "value": deep }))
+            .id(id)
+            .await
+            .map(drop),
         ("input", _) => task.call("script", foreign).id(id).await.map(drop),
-        ("option", _) => task.call("script", input).id(id).field("metadata", metadata).await.map(drop),
-        ("start", _) => task.start("script", input).id(id).field("metadata", metadata).await.map(drop),
+        ("option", _) => task
+            .call("script", input)
+            .id(id)
+            .field("metadata", metadata)
+            .await
+            .map(drop),
+        ("start", _) => task
+            .start("script", input)
+            .id(id)
+            .field("metadata", metadata)
+            .await
+            .map(drop),
         ("default", _) => task.ask::<Value>(id).default(deep).await.map(drop),
-        _ => task.part(json!({ "type": "data", "name": id, "data": deep })).await,
+        _ => {
+            task.part(json!({ "type": "data", "name": id, "data": deep }))
+                .await
+        }
     }
 }
 
@@ -44,9 +59,13 @@ pub async fn execute(task: &Task, name: &str, [a, b, c]: [&Value; 3]) -> Result<
         }
         "effect" => {
             let key = task.idempotency_key().await?;
-            let value =
-                format!("{}/{}/{}", task.id(), task.attempt(), EFFECTS.fetch_add(1, Ordering::Relaxed))
-                    .into();
+            let value = format!(
+                "{}/{}/{}",
+                task.id(),
+                task.attempt(),
+                EFFECTS.fetch_add(1, Ordering::Relaxed)
+            )
+            .into();
             report(task, "effect", a, &value, Some(&key));
             value
         }
@@ -59,7 +78,9 @@ pub async fn execute(task: &Task, name: &str, [a, b, c]: [&Value; 3]) -> Result<
             run(task, b).await?;
             String::from_utf8(Box::pin(task.read(&file)).await?)?.into()
         }
-        "bad" => Box::pin(pass_bad_value(task, text(a), text(b), text(c))).await?.into(),
+        "bad" => Box::pin(pass_bad_value(task, text(a), text(b), text(c)))
+            .await?
+            .into(),
         "urlOf" => Box::pin(task.url(text(a))).await?.into(),
         "taskId" => task.id().into(),
         other => Box::pin(dealings::execute(task, other, [a, b, c])).await?,

@@ -19,15 +19,25 @@ const REFUND: TaskType<Order, Receipt> = TaskType::new("refund");
 pub fn add_handlers(worker: Worker) -> Worker {
     let schema = json!({ "type": "object", "properties": { "number": { "type": "integer" } } });
     let options = HandlerOptions::slots(1).input_schema(schema);
-    worker.typed_task(REFUND, options, async |_, order| Ok(Receipt { paid: order.number })).task(
-        "refunds",
-        1,
-        async |task| {
+    worker
+        .typed_task(REFUND, options, async |_, order| {
+            Ok(Receipt { paid: order.number })
+        })
+        .task("refunds", 1, async |task| {
             let client = Client::from_env()?;
             let of_child = REFUND.call(&task, &Order { number: 1 }).await?;
-            let of_task = REFUND.submit(&client, &Order { number: 2 }).field("options", 1).await?;
-            let of_turn = REFUND.submit(&client, &Order { number: 3 }).conversation("c").await?;
-            Ok([of_child.paid, of_task.result().await?.paid, of_turn.result().await?.paid])
-        },
-    )
+            let of_task = REFUND
+                .submit(&client, &Order { number: 2 })
+                .field("options", 1)
+                .await?;
+            let of_turn = REFUND
+                .submit(&client, &Order { number: 3 })
+                .conversation("c")
+                .await?;
+            Ok([
+                of_child.paid,
+                of_task.result().await?.paid,
+                of_turn.result().await?.paid,
+            ])
+        })
 }

@@ -27,15 +27,22 @@ pub(super) fn named(name: &str) -> Option<AgentRequest> {
 
 /// Counts as a REST request, and like one runs to its end even if the socket closes.
 pub(super) async fn run(
-    Push { socket, payload, .. }: Push<'_>,
+    Push {
+        socket, payload, ..
+    }: Push<'_>,
     request: AgentRequest,
 ) -> Result<Answer, Refusal> {
     let core = socket.core.clone();
     let principal = socket.principal.clone();
-    core.cluster_usage.take_request(principal.credential, principal.tenant)?;
+    core.cluster_usage
+        .take_request(principal.credential, principal.tenant)?;
     let payload = payload.json()?.clone();
     let agent = current_agent(socket).await?;
-    let running =
-        span::spawn(async move { Box::pin(request.run(&core, &principal, &agent, payload.as_str())).await });
-    running.await.map_err(|_panicked| ErrorCode::Internal)?.map(Answer::Now)
+    let running = span::spawn(async move {
+        Box::pin(request.run(&core, &principal, &agent, payload.as_str())).await
+    });
+    running
+        .await
+        .map_err(|_panicked| ErrorCode::Internal)?
+        .map(Answer::Now)
 }

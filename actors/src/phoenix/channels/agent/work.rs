@@ -56,7 +56,9 @@ impl Drop for Working {
     fn drop(&mut self) {
         if self.sink.close_code() == Some(CloseCode::TooBig) {
             let limit = self.message_bytes_max;
-            self.worker.note_refusal(format!("a message exceeded `limits.message_bytes_max` ({limit})"));
+            self.worker.note_refusal(format!(
+                "a message exceeded `limits.message_bytes_max` ({limit})"
+            ));
         }
     }
 }
@@ -65,7 +67,12 @@ impl Push<'_> {
     /// Replies asynchronously, so that the calls of one socket can share a transaction.
     async fn submit(self, task: TaskId, event: Event, response: fn(&Job) -> Json) -> Answer {
         let reply = self.reply_later(move |(job, _): &Answered| response(job));
-        self.socket.core.queues.calls.submit(task, event, reply).await;
+        self.socket
+            .core
+            .queues
+            .calls
+            .submit(task, event, reply)
+            .await;
         Answer::Later
     }
 
@@ -75,15 +82,20 @@ impl Push<'_> {
         let loader = self.socket.core.tasks.clone();
         let claimed = Reply::<Answered>::new(move |answer| match answer {
             Ok((job, _))
-                if job
-                    .task()
-                    .is_some_and(|task| task.needs_loading() || stops(task, job.checkpoint.as_ref())) =>
+                if job.task().is_some_and(|task| {
+                    task.needs_loading() || stops(task, job.checkpoint.as_ref())
+                }) =>
             {
                 span::spawn(async move { reply.send(loader.assignments.of_claim(&job).await) });
             }
             answer => reply.send(answer.map(|(job, _)| Json::of(&job.assignment()))),
         });
-        self.socket.core.queues.calls.submit(task, Event::Claim(caller.into(), None), claimed).await;
+        self.socket
+            .core
+            .queues
+            .calls
+            .submit(task, Event::Claim(caller.into(), None), claimed)
+            .await;
         Answer::Later
     }
 
@@ -94,18 +106,33 @@ impl Push<'_> {
         attempt: Option<u32>,
         act: Act,
     ) -> Result<Answer, Refusal> {
-        let event = self.socket.core.queues.calls.after_chunks_stored(caller, task, attempt, act).await?;
+        let event = self
+            .socket
+            .core
+            .queues
+            .calls
+            .after_chunks_stored(caller, task, attempt, act)
+            .await?;
         Ok(self.submit(task, event, |_| Json::empty_object()).await)
     }
 
     /// `task.complete` or `task.fail`
-    async fn end(self, caller: Caller, task: TaskId, name: &str, payload: &str) -> Result<Answer, Refusal> {
+    async fn end(
+        self,
+        caller: Caller,
+        task: TaskId,
+        name: &str,
+        payload: &str,
+    ) -> Result<Answer, Refusal> {
         if name == event::TASK_COMPLETE {
             let done: Completion = read(payload)?;
-            return self.finish(caller, task, done.closing(), done.ending()).await;
+            return self
+                .finish(caller, task, done.closing(), done.ending())
+                .await;
         }
         let failure: Failure = read(payload)?;
-        self.finish(caller, task, failure.closing(), failure.ending()).await
+        self.finish(caller, task, failure.closing(), failure.ending())
+            .await
     }
 
     async fn finish(
@@ -118,9 +145,15 @@ impl Push<'_> {
         let core = &self.socket.core;
         let ending = ending.within(&self.socket.core.limits)?;
         attach_output(&core.context, caller.agent, task, &ending.document).await?;
-        if core.queues.calls.renew_in_memory(caller, task, closing.attempt).is_none() {
+        if core
+            .queues
+            .calls
+            .renew_in_memory(caller, task, closing.attempt)
+            .is_none()
+        {
             let parties = core.streams.parties(task).await?;
-            let parties = parties.filter(|parties| parties.is_queued || parties.provider == caller.agent);
+            let parties =
+                parties.filter(|parties| parties.is_queued || parties.provider == caller.agent);
             if !parties.ok_or(ErrorCode::NotFound)?.is_queued {
                 let by = Some(caller.agent);
                 return Box::pin(core.tasks.endings.finish(task, ending, by, by))
@@ -128,7 +161,8 @@ impl Push<'_> {
                     .map(|_| Answer::Now(Json::empty_object()));
             }
         }
-        self.end_claim(caller, task, closing.attempt, closing.act(ending)?).await
+        self.end_claim(caller, task, closing.attempt, closing.act(ending)?)
+            .await
     }
 }
 
@@ -142,19 +176,23 @@ impl AgentChannel {
         let agent = socket.principal.acting_agent()?;
         Ok(self.working.get_or_insert_with(|| {
             let (worker, mut events) = socket.core.queues.workers.register(agent);
-            let (outlet, timeout) =
-                (outlet.clone(), Duration::from_millis(socket.core.limits.reader_stall_timeout_ms));
+            let (outlet, timeout) = (
+                outlet.clone(),
+                Duration::from_millis(socket.core.limits.reader_stall_timeout_ms),
+            );
             let (tasks, calls) = (socket.core.tasks.clone(), socket.core.queues.calls.clone());
             span::spawn(async move {
                 while let Some(received) = events.recv().await {
                     let (event, payload) = match received {
-                        WorkerEvent::Assigned(job) => match tasks.assignments.of_claim(&job).await {
-                            Ok(assignment) => (event::TASK_ASSIGNED, assignment),
-                            Err(_) => {
-                                calls.release_undelivered(&[job]).await;
-                                continue;
+                        WorkerEvent::Assigned(job) => {
+                            match tasks.assignments.of_claim(&job).await {
+                                Ok(assignment) => (event::TASK_ASSIGNED, assignment),
+                                Err(_) => {
+                                    calls.release_undelivered(&[job]).await;
+                                    continue;
+                                }
                             }
-                        },
+                        }
                         WorkerEvent::Revoked(task, attempt, reason) => {
                             (event::TASK_REVOKED, revoked(task, attempt, reason))
                         }
@@ -190,14 +228,23 @@ impl AgentChannel {
             event::TASK_CLAIM => Ok(push.claim(caller, task).await),
             event::TASK_RENEW => {
                 let (attempt, act) = read::<Renewal>(payload)?.read(&core.limits)?;
-                if core.queues.calls.renew_in_memory(caller, task, attempt).is_some()
+                if core
+                    .queues
+                    .calls
+                    .renew_in_memory(caller, task, attempt)
+                    .is_some()
                     && act == Act::Renew(Report::default())
                 {
                     return Ok(Answer::Now(Json::of(&json!({ "lease_expires_at": null }))));
                 }
-                let response =
-                    |job: &Job| Json::of(&json!({ "lease_expires_at": job.work.lease_expires_at() }));
-                let event = core.queues.calls.after_chunks_stored(caller, task, attempt, act).await?;
+                let response = |job: &Job| {
+                    Json::of(&json!({ "lease_expires_at": job.work.lease_expires_at() }))
+                };
+                let event = core
+                    .queues
+                    .calls
+                    .after_chunks_stored(caller, task, attempt, act)
+                    .await?;
                 Ok(push.submit(task, event, response).await)
             }
             event::TASK_RELEASE => {
@@ -207,7 +254,9 @@ impl AgentChannel {
             _ => {
                 let ended = push.end(caller, task, name, payload).await;
                 ended.inspect_err(|refusal| {
-                    core.queues.calls.note_refusal(&push.socket.principal, task, refusal)
+                    core.queues
+                        .calls
+                        .note_refusal(&push.socket.principal, task, refusal)
                 })
             }
         }
@@ -224,9 +273,18 @@ impl AgentChannel {
             push.socket.close_after_silence(ms.unsigned_abs());
         }
         self.joined.join_pool();
-        let Working { worker, pool, markers, .. } = self.working(push)?;
+        let Working {
+            worker,
+            pool,
+            markers,
+            ..
+        } = self.working(push)?;
         if pool.is_none() {
-            *pool = Some(core.pubsub.subscribe(&pool_topic(worker.caller().agent), push.outlet).await);
+            *pool = Some(
+                core.pubsub
+                    .subscribe(&pool_topic(worker.caller().agent), push.outlet)
+                    .await,
+            );
         }
         let source = worker.source(filter.clone()).await?;
         let (agent, mut topics) = (worker.caller().agent, Vec::new());
@@ -238,7 +296,10 @@ impl AgentChannel {
                     .map(|version| version_topic(agent, capability, version)),
             );
             topics.extend(
-                filter.sticky_ms.and(filter.name.as_ref()).map(|name| sticky_topic(agent, name, capability)),
+                filter
+                    .sticky_ms
+                    .and(filter.name.as_ref())
+                    .map(|name| sticky_topic(agent, name, capability)),
             );
         }
         // A marker that stays must have no gap, in which another worker could take this one's sticky tasks.
@@ -263,7 +324,8 @@ impl AgentChannel {
                 reply["reasons"] = json!(reasons);
             }
             // Reply before filling slots, or a worker stopping a lost task could stop a new claim of the same task.
-            push.outlet.reply(push.reference, Status::Ok, &Json::of(&reply));
+            push.outlet
+                .reply(push.reference, Status::Ok, &Json::of(&reply));
         }
         worker.set_slots(slots, source);
         lost.map(|_| Answer::Later)

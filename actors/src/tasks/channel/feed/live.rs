@@ -15,8 +15,10 @@ use crate::tasks::channel::{Audience, ChannelEvent, REASSIGNED};
 impl Feed {
     /// A new attempt restarted the output. A client still catching up on the old output must rejoin.
     fn restarted(&self, payload: &Json) {
-        let (mut inner, attempt) =
-            (self.inner.lock(), payload.parse::<Closing>().unwrap_or_default().attempt);
+        let (mut inner, attempt) = (
+            self.inner.lock(),
+            payload.parse::<Closing>().unwrap_or_default().attempt,
+        );
         inner.is_unsure |= !inner.is_begun;
         if !inner.streams[place(Direction::Output)].is_heard || attempt <= inner.restart {
             return;
@@ -26,9 +28,13 @@ impl Feed {
             return self.outlet.fail(ErrorCode::ChannelCrash.reason());
         }
         inner.restart = attempt;
-        inner.streams[place(Direction::Output)] =
-            Cursor { is_heard: true, is_new: true, ..Cursor::default() };
-        self.outlet.push(Class::Control, event::OUTPUT_RESTART, payload);
+        inner.streams[place(Direction::Output)] = Cursor {
+            is_heard: true,
+            is_new: true,
+            ..Cursor::default()
+        };
+        self.outlet
+            .push(Class::Control, event::OUTPUT_RESTART, payload);
     }
 
     /// Handles a published chunk. Returns whether the feed must catch up from the store.
@@ -39,7 +45,10 @@ impl Feed {
             return false;
         }
         if nth == cursor.told + 1
-            && self.outlet.push(Class::Stream, direction.chunk_event(), payload) != Outcome::Full
+            && self
+                .outlet
+                .push(Class::Stream, direction.chunk_event(), payload)
+                != Outcome::Full
         {
             cursor.told = nth;
             self.sent(inner, direction);
@@ -83,7 +92,11 @@ impl Feed {
 }
 
 fn is_end(name: &str) -> bool {
-    let ends = [event::CHANNEL_TASK_COMPLETED, event::CHANNEL_TASK_FAILED, event::CHANNEL_TASK_CANCELLED];
+    let ends = [
+        event::CHANNEL_TASK_COMPLETED,
+        event::CHANNEL_TASK_FAILED,
+        event::CHANNEL_TASK_CANCELLED,
+    ];
     ends.contains(&name)
 }
 

@@ -14,7 +14,9 @@ use muster_actors::runtime;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::Members;
 use muster_protocol::cluster::frame::{Frame, Header, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
-use muster_protocol::cluster::membership::{Change, LivenessReport, Membership, PeerRecord, Refusal, Timing};
+use muster_protocol::cluster::membership::{
+    Change, LivenessReport, Membership, PeerRecord, Refusal, Timing,
+};
 use muster_protocol::cluster::reachability::Sighting;
 use muster_protocol::cluster::session::Bounds;
 use muster_protocol::limits::Limits;
@@ -91,7 +93,14 @@ impl Nodes {
         parts: Parts,
         begin: Begin,
     ) -> Result<Arc<Self>, muster_platform::error::RunError> {
-        let Parts { me, config, limits, environment, metrics, fallback } = parts;
+        let Parts {
+            me,
+            config,
+            limits,
+            environment,
+            metrics,
+            fallback,
+        } = parts;
         let timing = Timing {
             heartbeat_ms: config.heartbeat_ms,
             suspect_after_ms: config.suspect_after_ms,
@@ -130,7 +139,14 @@ impl Nodes {
             fallback,
             members,
         });
-        let (hub, hub_ends) = Actor::spawn(None, LinkSupervisor { nodes: nodes.clone() }, ()).await?;
+        let (hub, hub_ends) = Actor::spawn(
+            None,
+            LinkSupervisor {
+                nodes: nodes.clone(),
+            },
+            (),
+        )
+        .await?;
         let _only_once = nodes.hub.set(hub);
         let failed = nodes.failed.clone();
         runtime::spawn(async move {
@@ -177,7 +193,11 @@ impl Nodes {
         self.membership.lock().admits(key, self.now_ms())
     }
 
-    pub(crate) fn heard(&self, heard: &LivenessReport, now_ms: u64) -> Result<Vec<Change>, Refusal> {
+    pub(crate) fn heard(
+        &self,
+        heard: &LivenessReport,
+        now_ms: u64,
+    ) -> Result<Vec<Change>, Refusal> {
         self.change(|membership| membership.heard(heard, now_ms))
     }
 
@@ -236,15 +256,22 @@ impl Nodes {
 
     pub(crate) fn begin_link(self: &Arc<Self>, peer: &Arc<Peer>) {
         let Some(hub) = self.hub.get() else { return };
-        let link = Link { peer: peer.clone(), nodes: self.clone() };
+        let link = Link {
+            peer: peer.clone(),
+            nodes: self.clone(),
+        };
         match ActorRuntime::spawn_linked_instant(None, link, (), hub.get_cell()) {
             Ok((actor, _)) => *peer.actor.lock() = Some(actor),
-            Err(error) => tracing::error!(peer = %peer.name, %error, "cannot start a link to another node"),
+            Err(error) => {
+                tracing::error!(peer = %peer.name, %error, "cannot start a link to another node")
+            }
         }
     }
 
     fn send_encoded(&self, to: &NodeKey, message: Bytes) -> bool {
-        let is_taken = self.find_peer(&to.name).is_some_and(|peer| peer.send(self, to, message));
+        let is_taken = self
+            .find_peer(&to.name)
+            .is_some_and(|peer| peer.send(self, to, message));
         if is_taken {
             self.metrics.sent.inc();
         }
@@ -329,7 +356,11 @@ impl Nodes {
             let now_ms = self.now_ms();
             self.change(|membership| membership.update_reachability(now_ms));
             let recent_ms = now_ms.saturating_sub(self.config.heartbeat_ms);
-            for peer in self.all_peers().iter().filter(|peer| !peer.can_skip_tick(now_ms, recent_ms)) {
+            for peer in self
+                .all_peers()
+                .iter()
+                .filter(|peer| !peer.can_skip_tick(now_ms, recent_ms))
+            {
                 peer.tell(LinkMessage::Tick);
             }
             if self.now_ms() >= announce_at_ms {
@@ -344,7 +375,10 @@ impl Nodes {
     /// With Redis-only discovery, an unreachable Redis counts as an unanswered peer: unknown nodes may exist.
     fn note_silence(&self) {
         if self.config.transport == TransportChoice::Redis {
-            let is_up = self.fallback.as_ref().is_some_and(|fallback| fallback.connection().is_some());
+            let is_up = self
+                .fallback
+                .as_ref()
+                .is_some_and(|fallback| fallback.connection().is_some());
             self.set_unanswered(usize::from(!is_up));
         }
     }
@@ -378,7 +412,11 @@ impl Nodes {
         let stays = peer.pending_bytes() > 0
             || peer.state.lock().direct.is_some()
             || self.slots.current(&peer.name).is_some()
-            || self.membership.lock().known().any(|known| known.key.name == peer.name);
+            || self
+                .membership
+                .lock()
+                .known()
+                .any(|known| known.key.name == peer.name);
         if !stays {
             peers.remove(&peer.name);
         }
@@ -411,8 +449,11 @@ impl Nodes {
     /// Sends goodbye frames and closes all links. The process cannot use the cluster afterwards.
     pub async fn close(&self) {
         // A peer ignores messages in or after the goodbye frame, and the last messages complete this node's handovers.
-        let _in_time =
-            tokio::time::timeout(Duration::from_millis(self.config.suspect_after_ms), self.flush()).await;
+        let _in_time = tokio::time::timeout(
+            Duration::from_millis(self.config.suspect_after_ms),
+            self.flush(),
+        )
+        .await;
         self.has_left.store(true, Ordering::Relaxed);
         self.stop.cancel();
         for peer in self.all_peers() {
@@ -449,7 +490,8 @@ impl Inbound for Arc<Nodes> {
 impl Watcher for Arc<Nodes> {
     fn opened(&self, connection: &Arc<Connection>) {
         tracing::info!(peer = %connection.peer, "linked");
-        self.peer(&connection.peer.name).tell(LinkMessage::Opened(connection.clone()));
+        self.peer(&connection.peer.name)
+            .tell(LinkMessage::Opened(connection.clone()));
     }
 
     fn closed(&self, connection: &Arc<Connection>) {

@@ -36,7 +36,9 @@ impl Cluster for Nodes {
                 return to.len();
             }
         };
-        to.iter().filter(|node| !self.send_encoded(node, bytes.clone())).count()
+        to.iter()
+            .filter(|node| !self.send_encoded(node, bytes.clone()))
+            .count()
     }
 
     fn backlog(&self, to: &NodeKey) -> usize {

@@ -12,11 +12,17 @@ async fn four_connections(store: &SqlStore) {
     let borrow = |_| {
         pool(store).read(|connection| async move {
             borrowed.fetch_add(1, Ordering::Relaxed);
-            until("four are borrowed", || borrowed.load(Ordering::Relaxed) >= 4).await;
+            until("four are borrowed", || {
+                borrowed.load(Ordering::Relaxed) >= 4
+            })
+            .await;
             connection.batch("SELECT 1").await
         })
     };
-    assert_eq!(join_all((0..4).map(borrow)).await, [Ok(()), Ok(()), Ok(()), Ok(())]);
+    assert_eq!(
+        join_all((0..4).map(borrow)).await,
+        [Ok(()), Ok(()), Ok(()), Ok(())]
+    );
 }
 
 /// Each wait is far shorter than a statement may take, and all together are far longer than a call.
@@ -30,12 +36,18 @@ async fn wait_often(c: pool::Connection) -> Result<(), pool::Failure> {
 #[tokio::test]
 async fn a_call_that_waits_several_times_costs_no_other_connection() {
     let server = Server::start_without_fsync();
-    let store = SqlStore::postgres(&server.database("slow"), None, &impatient()).await.unwrap();
+    let store = SqlStore::postgres(&server.database("slow"), None, &impatient())
+        .await
+        .unwrap();
     store.create_user(user(1)).await.unwrap();
     Box::pin(four_connections(&store)).await;
     let open = || -> BTreeSet<String> {
         let sql = "SELECT pid FROM pg_stat_activity WHERE application_name = 'muster'";
-        server.query("slow", sql).lines().map(str::to_owned).collect()
+        server
+            .query("slow", sql)
+            .lines()
+            .map(str::to_owned)
+            .collect()
     };
     let before = open();
     assert!(before.len() >= 4, "{before:?}");
@@ -45,12 +57,16 @@ async fn a_call_that_waits_several_times_costs_no_other_connection() {
     let tries = &tries;
     let written = pool(&store).write(|c| async move {
         if tries.fetch_add(1, Ordering::Relaxed) == 0 {
-            c.batch("DO $$ BEGIN RAISE EXCEPTION 'x' USING ERRCODE = '40001'; END $$").await?;
+            c.batch("DO $$ BEGIN RAISE EXCEPTION 'x' USING ERRCODE = '40001'; END $$")
+                .await?;
         }
         wait_often(c).await
     });
     let written = written.await;
-    assert!(matches!(written, Err(StoreError::Unavailable(_))), "{written:?}");
+    assert!(
+        matches!(written, Err(StoreError::Unavailable(_))),
+        "{written:?}"
+    );
     assert_eq!(store.user(user(1).id).await, Ok(user(1)));
     tokio::time::sleep(Duration::from_millis(1_000)).await;
     let kept = open().intersection(&before).count();
@@ -73,7 +89,9 @@ async fn way_to(server: &Server, asked_in_vain: Arc<AtomicUsize>) -> (u16, watch
             let (mut told, asked_in_vain) = (told.clone(), asked_in_vain.clone());
             told.mark_unchanged();
             tokio::spawn(async move {
-                let mut server = TcpStream::connect(("127.0.0.1", server_port)).await.unwrap();
+                let mut server = TcpStream::connect(("127.0.0.1", server_port))
+                    .await
+                    .unwrap();
                 tokio::select! {
                     _ended = tokio::io::copy_bidirectional(&mut client, &mut server) => return,
                     Ok(()) = told.changed() => {}
@@ -94,8 +112,13 @@ async fn connections_to_a_server_that_hangs_are_made_anew_in_the_same_call() {
     let server = Server::start_without_fsync();
     let asked_in_vain = Arc::new(AtomicUsize::new(0));
     let (port, silence) = way_to(&server, asked_in_vain.clone()).await;
-    let url = server.database("silent").replace(&format!(":{}/", server.port), &format!(":{port}/"));
-    let limits = Limits { store_call_timeout_ms: PATIENCE_MS, ..impatient() };
+    let url = server
+        .database("silent")
+        .replace(&format!(":{}/", server.port), &format!(":{port}/"));
+    let limits = Limits {
+        store_call_timeout_ms: PATIENCE_MS,
+        ..impatient()
+    };
     let store = SqlStore::postgres(&url, None, &limits).await.unwrap();
     for (n, writes) in [(1, false), (2, true)] {
         store.create_user(user(n)).await.unwrap();
@@ -108,11 +131,18 @@ async fn connections_to_a_server_that_hangs_are_made_anew_in_the_same_call() {
             assert_eq!(store.user(user(n).id).await, Ok(user(n)));
         }
         let first_ms = monotonic_ms() - begun;
-        assert!(first_ms >= limits.store_statement_timeout_ms, "a server may take this long: {first_ms} ms");
+        assert!(
+            first_ms >= limits.store_statement_timeout_ms,
+            "a server may take this long: {first_ms} ms"
+        );
         for _ in 0..3 {
             assert_eq!(store.user(user(n).id).await, Ok(user(n)));
         }
-        assert_eq!(asked_in_vain.swap(0, Ordering::SeqCst), 1, "the other silent connections are not tried");
+        assert_eq!(
+            asked_in_vain.swap(0, Ordering::SeqCst),
+            1,
+            "the other silent connections are not tried"
+        );
     }
     store.close().await;
 }

@@ -5,13 +5,18 @@ use super::*;
 /// A store with so many claimed streams, each with its first chunk.
 pub async fn with_streams(url: &str, count: u8) -> (SqlStore, Vec<(TaskId, u64)>) {
     let store = open(url).await;
-    let (client, provider) = (add_agent(&store, 201, None).await, add_agent(&store, 202, None).await);
+    let (client, provider) = (
+        add_agent(&store, 201, None).await,
+        add_agent(&store, 202, None).await,
+    );
     let mut streams = Vec::new();
     for n in 1..=count {
         let order = task(n, &client, &provider);
         store.create_task(order.clone(), None).await.unwrap();
         let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
-        append(&store, append_of(order.id, epoch, 1..=1)).await.unwrap();
+        append(&store, append_of(order.id, epoch, 1..=1))
+            .await
+            .unwrap();
         streams.push((order.id, epoch));
     }
     (store, streams)
@@ -20,14 +25,22 @@ pub async fn with_streams(url: &str, count: u8) -> (SqlStore, Vec<(TaskId, u64)>
 /// Passes everything on, but the server's answers only once the client has stopped sending. Counts how often.
 async fn counting_round_trips(server_port: u16) -> (Proxy, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (port, trips) = (listener.local_addr().unwrap().port(), Arc::new(AtomicUsize::new(0)));
+    let (port, trips) = (
+        listener.local_addr().unwrap().port(),
+        Arc::new(AtomicUsize::new(0)),
+    );
     let counter = trips.clone();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
-            let (mut server, trips) =
-                (TcpStream::connect(("127.0.0.1", server_port)).await.unwrap(), counter.clone());
+            let (mut server, trips) = (
+                TcpStream::connect(("127.0.0.1", server_port))
+                    .await
+                    .unwrap(),
+                counter.clone(),
+            );
             tokio::spawn(async move {
-                let (mut asked, mut answered, mut has_asked) = (vec![0; 65_536], vec![0; 65_536], false);
+                let (mut asked, mut answered, mut has_asked) =
+                    (vec![0; 65_536], vec![0; 65_536], false);
                 loop {
                     tokio::select! {
                         biased;
@@ -47,7 +60,14 @@ async fn counting_round_trips(server_port: u16) -> (Proxy, Arc<AtomicUsize>) {
             });
         }
     });
-    (Proxy { port, is_cutting: Arc::default(), cuts: Arc::default() }, trips)
+    (
+        Proxy {
+            port,
+            is_cutting: Arc::default(),
+            cuts: Arc::default(),
+        },
+        trips,
+    )
 }
 
 #[tokio::test]
@@ -62,11 +82,18 @@ async fn the_chunks_of_many_streams_take_one_round_trip_and_one_row() {
         append(&store, append_of(*id, *epoch, 3..=3)).await.unwrap();
     }
     trips.store(0, Ordering::SeqCst);
-    let appends = streams.iter().map(|(id, epoch)| append(&store, append_of(*id, *epoch, 4..=5)));
+    let appends = streams
+        .iter()
+        .map(|(id, epoch)| append(&store, append_of(*id, *epoch, 4..=5)));
     assert!(join_all(appends).await.iter().all(Result::is_ok));
     assert_eq!(trips.load(Ordering::SeqCst), 1);
     assert_eq!(
-        server.query("trips", "SELECT count(*), max(cardinality(tasks)) FROM stream_journal_rows").trim(),
+        server
+            .query(
+                "trips",
+                "SELECT count(*), max(cardinality(tasks)) FROM stream_journal_rows"
+            )
+            .trim(),
         "9|8"
     );
     store.close().await;
@@ -80,20 +107,31 @@ async fn concurrent_streams_share_their_commits() {
     let (store, streams) = with_streams(&server.database("shared"), STREAMS).await;
     // Every transaction that writes takes the next id.
     let transactions = || -> u64 {
-        server.query("shared", "SELECT pg_snapshot_xmax(pg_current_snapshot())").parse().unwrap()
+        server
+            .query("shared", "SELECT pg_snapshot_xmax(pg_current_snapshot())")
+            .parse()
+            .unwrap()
     };
     let write = async |&(id, epoch): &(TaskId, u64)| {
         for seq in 2..2 + CHUNKS {
-            append(&store, append_of(id, epoch, seq..=seq)).await.unwrap();
+            append(&store, append_of(id, epoch, seq..=seq))
+                .await
+                .unwrap();
         }
     };
     let at_first = transactions();
     write(&streams[0]).await;
     let after_one = transactions();
-    assert!(after_one - at_first >= CHUNKS, "a lone stream commits each chunk");
+    assert!(
+        after_one - at_first >= CHUNKS,
+        "a lone stream commits each chunk"
+    );
     join_all(streams[1..].iter().map(write)).await;
     let (commits, chunks) = (transactions() - after_one, u64::from(STREAMS - 1) * CHUNKS);
-    assert!(commits * 10 < chunks, "{commits} commits for {chunks} chunks");
+    assert!(
+        commits * 10 < chunks,
+        "{commits} commits for {chunks} chunks"
+    );
     store.close().await;
 }
 
@@ -102,17 +140,26 @@ async fn plans_made_for_an_empty_table_do_not_read_it_whole_as_it_grows() {
     let server = Server::start_without_fsync();
     let (store, streams) = with_streams(&server.database("growing"), 4).await;
     // With an older node, every chunk gets a row.
-    let _nothing = server.query("growing", "INSERT INTO writes (writer, number) VALUES (1, 1); ANALYZE");
+    let _nothing = server.query(
+        "growing",
+        "INSERT INTO writes (writer, number) VALUES (1, 1); ANALYZE",
+    );
     for round in 0..30 {
         let seqs = 2 + round * 50..=1 + (round + 1) * 50;
-        let appends = streams.iter().map(|(id, epoch)| append(&store, append_of(*id, *epoch, seqs.clone())));
+        let appends = streams
+            .iter()
+            .map(|(id, epoch)| append(&store, append_of(*id, *epoch, seqs.clone())));
         assert!(join_all(appends).await.iter().all(Result::is_ok));
     }
     // A connection reports its counts when it ends, at the latest.
     store.close().await;
-    let counted = "SELECT n_tup_ins, seq_tup_read + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes i
+    let counted =
+        "SELECT n_tup_ins, seq_tup_read + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes i
         WHERE i.relid = t.relid) < 100 FROM pg_stat_user_tables t WHERE relname = 'chunks'";
-    until("all rows are counted", || server.query("growing", counted).starts_with("6004|")).await;
+    until("all rows are counted", || {
+        server.query("growing", counted).starts_with("6004|")
+    })
+    .await;
     assert_eq!(server.query("growing", counted).trim(), "6004|t");
 }
 
@@ -120,22 +167,34 @@ async fn plans_made_for_an_empty_table_do_not_read_it_whole_as_it_grows() {
 async fn a_locked_stream_delays_only_its_own_chunks_and_keeps_their_order() {
     let server = Server::start_without_fsync();
     let (store, streams) = with_streams(&server.database("locked"), 2).await;
-    let [(locked, locked_epoch), (free, free_epoch)] = streams[..] else { panic!("two streams") };
+    let [(locked, locked_epoch), (free, free_epoch)] = streams[..] else {
+        panic!("two streams")
+    };
     let has_passed = AtomicBool::new(false);
     let holding = pool(&store).once(async |connection| {
-        connection.batch(&format!("BEGIN; SELECT FROM streams WHERE task = '{locked}' FOR UPDATE")).await?;
+        connection
+            .batch(&format!(
+                "BEGIN; SELECT FROM streams WHERE task = '{locked}' FOR UPDATE"
+            ))
+            .await?;
         let waiting = async |seq: u64| {
             if seq > 2 {
                 tokio::time::sleep(Duration::from_millis(seq * 20)).await;
             }
-            append(&store, append_of(locked, locked_epoch, seq..=seq)).await.unwrap();
+            append(&store, append_of(locked, locked_epoch, seq..=seq))
+                .await
+                .unwrap();
             assert!(has_passed.load(Ordering::SeqCst));
         };
         let passing = async {
             // The first shares its transaction with the locked stream's first.
-            append(&store, append_of(free, free_epoch, 2..=2)).await.unwrap();
+            append(&store, append_of(free, free_epoch, 2..=2))
+                .await
+                .unwrap();
             tokio::time::sleep(Duration::from_millis(150)).await;
-            append(&store, append_of(free, free_epoch, 3..=3)).await.unwrap();
+            append(&store, append_of(free, free_epoch, 3..=3))
+                .await
+                .unwrap();
             has_passed.store(true, Ordering::SeqCst);
             connection.batch("ROLLBACK").await
         };

@@ -26,7 +26,8 @@ async fn a_capability_is_looked_up_by_an_index() {
         let mut plans = Vec::new();
         for sort in [SortBy::Reputation, SortBy::Price, SortBy::Name] {
             let (except, nobody, own) = (Value::Ids(Vec::new()), Value::Null, Value::Null);
-            let [capability, reputation, price, price_max] = values!["C77", 0.0_f64, 0_i64, i64::MAX];
+            let [capability, reputation, price, price_max] =
+                values!["C77", 0.0_f64, 0_i64, i64::MAX];
             let [limit, normalized] = values![9_i64, "c77"];
             let values = [
                 capability,
@@ -45,10 +46,19 @@ async fn a_capability_is_looked_up_by_an_index() {
         Ok(plans)
     });
     for plan in plans.await.unwrap() {
-        assert!(plan.contains("capabilities_by_folded") && !plan.contains("Seq Scan"), "{plan}");
+        assert!(
+            plan.contains("capabilities_by_folded") && !plan.contains("Seq Scan"),
+            "{plan}"
+        );
     }
-    let query = Query { capability: Some("c77".into()), ..Query::default() };
-    let found = store.find_agents(&query, &Viewer::default(), &HashSet::new(), 9).await.unwrap();
+    let query = Query {
+        capability: Some("c77".into()),
+        ..Query::default()
+    };
+    let found = store
+        .find_agents(&query, &Viewer::default(), &HashSet::new(), 9)
+        .await
+        .unwrap();
     assert_eq!(found.len(), 1);
     store.close().await;
 }

@@ -23,7 +23,9 @@ impl Name {
             while let Ok((mut client, _)) = listener.accept().await {
                 let port = moving.load(Ordering::SeqCst);
                 tokio::spawn(async move {
-                    let Ok(mut server) = TcpStream::connect(("127.0.0.1", port)).await else { return };
+                    let Ok(mut server) = TcpStream::connect(("127.0.0.1", port)).await else {
+                        return;
+                    };
                     let _ended = tokio::io::copy_bidirectional(&mut client, &mut server).await;
                 });
             }
@@ -32,7 +34,9 @@ impl Name {
     }
 
     fn url(&self, server: &Server, database: &str) -> String {
-        server.url(database).replace(&format!(":{}/", server.port), &format!(":{}/", self.port))
+        server
+            .url(database)
+            .replace(&format!(":{}/", server.port), &format!(":{}/", self.port))
     }
 
     fn move_to(&self, server: &Server) {
@@ -45,10 +49,16 @@ async fn count(store: &SqlStore, n: i64, stop: &AtomicBool) -> (i64, i64) {
     let (mut done, mut unknown) = (0, 0);
     while !stop.load(Ordering::Relaxed) {
         let sql = "UPDATE counted SET n = n + 1 WHERE id = $1";
-        match pool(store).write(|c| async move { c.execute(sql, &[&n]).await }).await {
+        match pool(store)
+            .write(|c| async move { c.execute(sql, &[&n]).await })
+            .await
+        {
             Ok(1) => done += 1,
             other => {
-                assert!(matches!(other, Err(StoreError::Unavailable(_))), "{other:?}");
+                assert!(
+                    matches!(other, Err(StoreError::Unavailable(_))),
+                    "{other:?}"
+                );
                 unknown += 1;
             }
         }
@@ -60,7 +70,8 @@ async fn count(store: &SqlStore, n: i64, stop: &AtomicBool) -> (i64, i64) {
 async fn until_writable(store: &SqlStore, figures: &SqlFigures) {
     let begun = monotonic_ms();
     loop {
-        let (calls, loads) = tokio::join!(store.check(at(1)), figures.share_load("node", 0.5, at(1)));
+        let (calls, loads) =
+            tokio::join!(store.check(at(1)), figures.share_load("node", 0.5, at(1)));
         if calls.is_ok() && loads.is_ok() {
             return;
         }
@@ -76,8 +87,13 @@ async fn a_standby_takes_over_under_load_and_nothing_acknowledged_is_lost_or_don
     let _url = primary.database("fleet");
     let url = name.url(&primary, "fleet");
     let nodes = [Arc::new(open(&url).await), Arc::new(open(&url).await)];
-    let figures = nodes.each_ref().map(|node| node.figures(&Limits::default()).unwrap());
-    let (client, provider) = (add_agent(&*nodes[0], 1, None).await, add_agent(&*nodes[0], 2, None).await);
+    let figures = nodes
+        .each_ref()
+        .map(|node| node.figures(&Limits::default()).unwrap());
+    let (client, provider) = (
+        add_agent(&*nodes[0], 1, None).await,
+        add_agent(&*nodes[0], 2, None).await,
+    );
     let sql = "CREATE TABLE counted (id bigint PRIMARY KEY, n bigint); INSERT INTO counted SELECT n, 0 FROM generate_series(0, 7) n";
     let _none = primary.query("fleet", sql);
     let standby = primary.standby();
@@ -89,7 +105,9 @@ async fn a_standby_takes_over_under_load_and_nothing_acknowledged_is_lost_or_don
         let store = nodes[usize::from(n % 2)].clone();
         producers.push(Producer::start(store.clone(), task(n + 1, &client, &provider)).await);
         let stop = stop.clone();
-        counters.push(tokio::spawn(async move { count(&store, i64::from(n), &stop).await }));
+        counters.push(tokio::spawn(async move {
+            count(&store, i64::from(n), &stop).await
+        }));
     }
     until_each_has_written(&producers).await;
     primary.stop_immediately();
@@ -106,8 +124,10 @@ async fn a_standby_takes_over_under_load_and_nothing_acknowledged_is_lost_or_don
     }
     for (n, counter) in counters.into_iter().enumerate() {
         let (done, unknown) = counter.await.unwrap();
-        let stored: i64 =
-            standby.query("fleet", &format!("SELECT n FROM counted WHERE id = {n}")).parse().unwrap();
+        let stored: i64 = standby
+            .query("fleet", &format!("SELECT n FROM counted WHERE id = {n}"))
+            .parse()
+            .unwrap();
         assert!(
             done > 0 && (done..=done + unknown).contains(&stored),
             "{stored} stored, {done} done, {unknown} unknown"
@@ -126,14 +146,27 @@ async fn connections_to_a_server_that_takes_no_writes_any_more_are_made_anew() {
     let store = open(&name.url(&old, "fleet")).await;
     let figures = store.figures(&Limits::default()).unwrap();
     // Every pool has several.
-    let sleep =
-        || pool(&store).read(|c| async move { c.count("SELECT 1::bigint FROM pg_sleep(0.2)", &[]).await });
-    assert!(join_all((0..8).map(|_| sleep())).await.iter().all(Result::is_ok));
+    let sleep = || {
+        pool(&store)
+            .read(|c| async move { c.count("SELECT 1::bigint FROM pg_sleep(0.2)", &[]).await })
+    };
+    assert!(
+        join_all((0..8).map(|_| sleep()))
+            .await
+            .iter()
+            .all(Result::is_ok)
+    );
     until_writable(&store, &figures).await;
-    let order = task(1, &add_agent(&store, 1, None).await, &add_agent(&store, 2, None).await);
+    let order = task(
+        1,
+        &add_agent(&store, 1, None).await,
+        &add_agent(&store, 2, None).await,
+    );
     store.create_task(order.clone(), None).await.unwrap();
     let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
-    append(&store, append_of(order.id, epoch, 1..=1)).await.unwrap();
+    append(&store, append_of(order.id, epoch, 1..=1))
+        .await
+        .unwrap();
 
     let new = old.standby();
     old.confirm_by_standby(true);
@@ -143,13 +176,20 @@ async fn connections_to_a_server_that_takes_no_writes_any_more_are_made_anew() {
     // The old server now answers, but refuses every write.
     old.set("default_transaction_read_only", "on");
     name.move_to(&new);
-    assert_eq!(append(&store, append_of(order.id, epoch, 2..=2)).await, Ok(()), "in the same call");
+    assert_eq!(
+        append(&store, append_of(order.id, epoch, 2..=2)).await,
+        Ok(()),
+        "in the same call"
+    );
     assert_eq!(store.create_user(user(2)).await, Ok(()));
     until_writable(&store, &figures).await;
     assert_eq!(store.user(user(1).id).await, Ok(user(1)));
     assert_eq!(new.query("fleet", "SELECT count(*) FROM users"), "2");
     let left = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'muster'";
-    until("no connection to the old server is left", || old.query("fleet", left) == "0").await;
+    until("no connection to the old server is left", || {
+        old.query("fleet", left) == "0"
+    })
+    .await;
     store.close().await;
 }
 
@@ -161,10 +201,16 @@ async fn of_several_hosts_the_one_that_takes_writes_is_found() {
     primary.confirm_by_standby(true);
     // A host that accepts connections and never answers, like a machine that hangs.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let hosts = [silent.local_addr().unwrap().port(), standby.port, primary.port]
-        .map(|port| format!("127.0.0.1:{port}"));
+    let hosts = [
+        silent.local_addr().unwrap().port(),
+        standby.port,
+        primary.port,
+    ]
+    .map(|port| format!("127.0.0.1:{port}"));
     let several = format!("{}/", hosts.join(","));
-    let url = primary.url("fleet").replace(&format!("127.0.0.1:{}/", primary.port), &several);
+    let url = primary
+        .url("fleet")
+        .replace(&format!("127.0.0.1:{}/", primary.port), &several);
     let store = open(&url).await;
     assert_eq!(store.create_user(user(1)).await, Ok(()));
     primary.stop_immediately();
@@ -172,9 +218,19 @@ async fn of_several_hosts_the_one_that_takes_writes_is_found() {
     assert_eq!(store.create_user(user(2)).await, Ok(()), "in the same call");
     assert_eq!(standby.query("fleet", "SELECT count(*) FROM users"), "2");
     store.close().await;
-    let refused =
-        SqlStore::postgres(&format!("{url}?target_session_attrs=read-only"), None, &impatient()).await;
-    assert!(refused.err().unwrap().to_string().contains("selects a read-only server"));
+    let refused = SqlStore::postgres(
+        &format!("{url}?target_session_attrs=read-only"),
+        None,
+        &impatient(),
+    )
+    .await;
+    assert!(
+        refused
+            .err()
+            .unwrap()
+            .to_string()
+            .contains("selects a read-only server")
+    );
 }
 
 #[tokio::test]
@@ -187,11 +243,17 @@ async fn what_no_standby_has_confirmed_is_not_acknowledged() {
     assert_eq!(store.create_user(user(1)).await, Ok(()));
     standby.stop_immediately();
     let unconfirmed = store.create_user(user(2)).await;
-    assert!(matches!(unconfirmed, Err(StoreError::Unavailable(_))), "{unconfirmed:?}");
+    assert!(
+        matches!(unconfirmed, Err(StoreError::Unavailable(_))),
+        "{unconfirmed:?}"
+    );
     standby.launch();
     let begun = monotonic_ms();
     while store.check(at(1)).await.is_err() {
-        assert!(monotonic_ms() - begun < PATIENCE_MS, "it goes on when the standby is back");
+        assert!(
+            monotonic_ms() - begun < PATIENCE_MS,
+            "it goes on when the standby is back"
+        );
     }
     store.close().await;
 }
@@ -200,14 +262,27 @@ async fn what_no_standby_has_confirmed_is_not_acknowledged() {
 async fn all_pools_together_open_no_more_connections_than_the_limit() {
     for most in [5, 6, 8, 20] {
         let shares = PoolSizes::of(most);
-        assert_eq!(shares.calls + shares.appends + shares.figures, most, "{shares:?}");
-        assert!(shares.calls > 0 && shares.appends > 0 && shares.figures > 0, "{shares:?}");
+        assert_eq!(
+            shares.calls + shares.appends + shares.figures,
+            most,
+            "{shares:?}"
+        );
+        assert!(
+            shares.calls > 0 && shares.appends > 0 && shares.figures > 0,
+            "{shares:?}"
+        );
     }
     let server = Server::start_without_fsync();
     let limits = patient();
-    let store = SqlStore::postgres(&server.database("counted"), None, &limits).await.unwrap();
+    let store = SqlStore::postgres(&server.database("counted"), None, &limits)
+        .await
+        .unwrap();
     let figures = store.figures(&limits).unwrap();
-    let order = task(1, &add_agent(&store, 1, None).await, &add_agent(&store, 2, None).await);
+    let order = task(
+        1,
+        &add_agent(&store, 1, None).await,
+        &add_agent(&store, 2, None).await,
+    );
     store.create_task(order.clone(), None).await.unwrap();
     let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
     let calls_max = PoolSizes::of(limits.store_connections_max).calls;
@@ -216,12 +291,18 @@ async fn all_pools_together_open_no_more_connections_than_the_limit() {
     let calls = (0..40).map(|_| {
         pool(&store).read(|connection| async move {
             borrowed.fetch_add(1, Ordering::Relaxed);
-            until("the connections are counted", || is_counted.load(Ordering::Relaxed)).await;
+            until("the connections are counted", || {
+                is_counted.load(Ordering::Relaxed)
+            })
+            .await;
             connection.batch("SELECT 1").await
         })
     });
     let count = async {
-        until("the calls have their share", || borrowed.load(Ordering::Relaxed) >= calls_max).await;
+        until("the calls have their share", || {
+            borrowed.load(Ordering::Relaxed) >= calls_max
+        })
+        .await;
         let appends = (1..=40).map(|seq| append(&store, append_of(order.id, epoch, seq..=seq)));
         let loads = (0..40).map(|n| figures.share_load("node", 0.5, at(n)));
         let (appended, shared) = tokio::join!(join_all(appends), join_all(loads));
@@ -234,7 +315,10 @@ async fn all_pools_together_open_no_more_connections_than_the_limit() {
     };
     let (called, open) = tokio::join!(join_all(calls), count);
     assert!(called.iter().all(Result::is_ok));
-    assert!((calls_max + 2..=limits.store_connections_max).contains(&open), "{open} connections");
+    assert!(
+        (calls_max + 2..=limits.store_connections_max).contains(&open),
+        "{open} connections"
+    );
     store.close().await;
 }
 
@@ -246,10 +330,20 @@ async fn a_role_that_may_not_make_tables_is_told_the_grant() {
         "fleet",
         "CREATE ROLE ada LOGIN PASSWORD 'only-for-ada'; REVOKE CREATE ON SCHEMA public FROM PUBLIC",
     );
-    let own = url.replace(&format!("postgres:{}@", muster_test_postgres::PASSWORD), "ada:only-for-ada@");
-    let refused = SqlStore::postgres(&own, None, &impatient()).await.err().unwrap().to_string();
+    let own = url.replace(
+        &format!("postgres:{}@", muster_test_postgres::PASSWORD),
+        "ada:only-for-ada@",
+    );
+    let refused = SqlStore::postgres(&own, None, &impatient())
+        .await
+        .err()
+        .unwrap()
+        .to_string();
     let grant = "GRANT USAGE, CREATE ON SCHEMA public TO \"ada\"";
-    assert!(refused.contains(grant) && !refused.contains("only-for-ada"), "{refused}");
+    assert!(
+        refused.contains(grant) && !refused.contains("only-for-ada"),
+        "{refused}"
+    );
     let _none = server.query("fleet", grant);
     let store = open(&own).await;
     assert_eq!(store.create_user(user(1)).await, Ok(()));

@@ -3,15 +3,24 @@
 use super::appends::with_streams;
 use super::*;
 
-async fn append_each(store: &SqlStore, (id, epoch): (TaskId, u64), seqs: std::ops::RangeInclusive<u64>) {
+async fn append_each(
+    store: &SqlStore,
+    (id, epoch): (TaskId, u64),
+    seqs: std::ops::RangeInclusive<u64>,
+) {
     for seq in seqs {
-        append(store, append_of(id, epoch, seq..=seq)).await.unwrap();
+        append(store, append_of(id, epoch, seq..=seq))
+            .await
+            .unwrap();
     }
 }
 
 async fn assert_has(store: &SqlStore, id: TaskId, last_seq: u64) {
     assert_eq!(
-        store.read_chunks(id, 0, u64::MAX, usize::MAX).await.unwrap(),
+        store
+            .read_chunks(id, 0, u64::MAX, usize::MAX)
+            .await
+            .unwrap(),
         append_of(id, 0, 1..=last_seq).chunks
     );
 }
@@ -23,21 +32,40 @@ async fn a_claim_elsewhere_gets_exactly_what_was_acknowledged_and_fences_no_othe
     let server = Server::start_without_fsync();
     let url = server.database("fences");
     let ((here, streams), there) = (with_streams(&url, 9).await, open(&url).await);
-    join_all(streams.iter().map(|stream| append_each(&here, *stream, 2..=12))).await;
+    join_all(
+        streams
+            .iter()
+            .map(|stream| append_each(&here, *stream, 2..=12)),
+    )
+    .await;
     let race = async |&(id, epoch): &(TaskId, u64)| {
         assert_has(&there, id, 12).await;
         let writing = async {
             let mut acknowledged = 12;
-            while append(&here, append_of(id, epoch, acknowledged + 1..=acknowledged + 1)).await.is_ok() {
+            while append(
+                &here,
+                append_of(id, epoch, acknowledged + 1..=acknowledged + 1),
+            )
+            .await
+            .is_ok()
+            {
                 acknowledged += 1;
             }
             acknowledged
         };
         let (acknowledged, head) = tokio::join!(writing, there.claim_stream(id, 0, 0));
-        append_each(&there, (id, head.unwrap().epoch), acknowledged + 1..=acknowledged + 3).await;
+        append_each(
+            &there,
+            (id, head.unwrap().epoch),
+            acknowledged + 1..=acknowledged + 3,
+        )
+        .await;
         assert_has(&here, id, acknowledged + 3).await;
     };
-    tokio::join!(join_all(streams[1..].iter().map(race)), append_each(&here, streams[0], 13..=100));
+    tokio::join!(
+        join_all(streams[1..].iter().map(race)),
+        append_each(&here, streams[0], 13..=100)
+    );
     assert_has(&there, streams[0].0, 100).await;
 }
 
@@ -48,8 +76,13 @@ async fn the_journal_of_a_node_that_is_gone_is_compacted_and_deleted() {
     let ((paused, streams), other) = (with_streams(&url, 1).await, open(&url).await);
     append_each(&paused, streams[0], 2..=30).await;
     assert_eq!(server.query("gone", COUNTS), "2|28|0");
-    let _aged = server.query("gone", "UPDATE stream_journals SET opened_at = now() - interval '2 minutes'");
-    journal_writer::retire_abandoned(pool(&other)).await.unwrap();
+    let _aged = server.query(
+        "gone",
+        "UPDATE stream_journals SET opened_at = now() - interval '2 minutes'",
+    );
+    journal_writer::retire_abandoned(pool(&other))
+        .await
+        .unwrap();
     assert_eq!(server.query("gone", COUNTS), "2|0|1");
     append_each(&paused, streams[0], 31..=40).await;
     assert_has(&other, streams[0].0, 40).await;
@@ -68,10 +101,17 @@ async fn a_journal_with_a_damaged_record_is_compacted_and_deleted_too() {
         "UPDATE stream_journal_rows SET records[1] = substr(records[1], 1, length(records[1]) - 1)
          WHERE number = (SELECT max(number) FROM stream_journal_rows)",
     );
-    let _aged =
-        server.query("damaged", "UPDATE stream_journals SET opened_at = now() - interval '2 minutes'");
-    journal_writer::retire_abandoned(pool(&other)).await.unwrap();
-    assert_eq!(server.query("damaged", "SELECT count(*) FROM stream_journal_rows"), "0");
+    let _aged = server.query(
+        "damaged",
+        "UPDATE stream_journals SET opened_at = now() - interval '2 minutes'",
+    );
+    journal_writer::retire_abandoned(pool(&other))
+        .await
+        .unwrap();
+    assert_eq!(
+        server.query("damaged", "SELECT count(*) FROM stream_journal_rows"),
+        "0"
+    );
     assert_has(&other, streams[0].0, 30).await;
 }
 
@@ -80,10 +120,16 @@ async fn full_journals_are_compacted_while_their_streams_grow_and_are_read() {
     let server = Server::start_without_fsync();
     let url = server.database("filled");
     let (reader, streams) = with_streams(&url, 4).await;
-    let writer =
-        SqlStore::postgres(&url, None, &Limits { store_journal_bytes_max: 20_000, ..Limits::default() })
-            .await
-            .unwrap();
+    let writer = SqlStore::postgres(
+        &url,
+        None,
+        &Limits {
+            store_journal_bytes_max: 20_000,
+            ..Limits::default()
+        },
+    )
+    .await
+    .unwrap();
     let grow = async |stream: &(TaskId, u64)| {
         for round in 0..20 {
             append_each(&writer, *stream, round * 10 + 2..=round * 10 + 11).await;
@@ -92,7 +138,10 @@ async fn full_journals_are_compacted_while_their_streams_grow_and_are_read() {
     };
     join_all(streams.iter().map(grow)).await;
     assert_eq!(
-        server.query("filled", "SELECT min(last_seq) > 100, min(packed_bytes) > 0 FROM streams"),
+        server.query(
+            "filled",
+            "SELECT min(last_seq) > 100, min(packed_bytes) > 0 FROM streams"
+        ),
         "t|t"
     );
 }
@@ -102,11 +151,17 @@ async fn nothing_is_packed_or_moved_while_an_older_node_writes() {
     let server = Server::start_without_fsync();
     let (store, streams) = with_streams(&server.database("older"), 1).await;
     let (id, epoch) = streams[0];
-    let _written = server.query("older", "INSERT INTO writes (writer, number) VALUES (5 << 20, 1)");
+    let _written = server.query(
+        "older",
+        "INSERT INTO writes (writer, number) VALUES (5 << 20, 1)",
+    );
     append_each(&store, (id, epoch), 2..=10).await;
     append(&store, append_of(id, epoch, 11..=30)).await.unwrap();
     assert_eq!(server.query("older", COUNTS), "30|0|0");
-    assert_eq!(store.set_producer_node(id, epoch, "b#1".into()).await, Ok(false));
+    assert_eq!(
+        store.set_producer_node(id, epoch, "b#1".into()).await,
+        Ok(false)
+    );
 }
 
 #[tokio::test]
@@ -115,7 +170,10 @@ async fn a_journal_is_not_written_after_its_server_has_restarted() {
     let (store, streams) = with_streams(&server.database("restarted"), 1).await;
     append_each(&store, streams[0], 2..=12).await;
     // As a standby that was behind has it.
-    let _lost = server.query("restarted", "DELETE FROM stream_journal_rows WHERE number > 5");
+    let _lost = server.query(
+        "restarted",
+        "DELETE FROM stream_journal_rows WHERE number > 5",
+    );
     server.stop_immediately();
     server.launch();
     append_each(&store, streams[0], 13..=15).await;
@@ -128,19 +186,31 @@ async fn a_row_that_is_written_again_after_a_lost_reply_counts_once_even_behind_
     let url = server.database("again");
     let (store, streams) = with_streams(&url, 1).await;
     let id = streams[0].0;
-    let crate::Database::Postgres(database) = &store.database else { panic!("it has no journal") };
+    let crate::Database::Postgres(database) = &store.database else {
+        panic!("it has no journal")
+    };
     let writer = journal_writer::JournalWriter::new(database.pool.clone(), usize::MAX);
     let journal = writer.current().await.unwrap().unwrap();
     writer.tails.lock().attach(tails::Tail::new(
-        crate::logs::journals::Attachment { task: id, journal, last_seq: 1 },
+        crate::logs::journals::Attachment {
+            task: id,
+            journal,
+            last_seq: 1,
+        },
         1,
         Some(Default::default()),
     ));
     assert!(writer.tails.lock().stage(&append_of(id, 1, 2..=3)));
     let mut row = writer.tails.lock().rows([id].into_iter()).remove(0);
     for is_closed in [false, false, true] {
-        let _fenced = server.query("again", &format!("UPDATE stream_journals SET closed = {is_closed}"));
+        let _fenced = server.query(
+            "again",
+            &format!("UPDATE stream_journals SET closed = {is_closed}"),
+        );
         writer.write(&mut row).await.unwrap();
-        assert_eq!((row.tasks.len(), server.query("again", COUNTS).as_str()), (1, "1|1|0"));
+        assert_eq!(
+            (row.tasks.len(), server.query("again", COUNTS).as_str()),
+            (1, "1|1|0")
+        );
     }
 }

@@ -12,12 +12,15 @@ async fn a_migration_that_waits_for_a_long_reader_keeps_nobody_else_from_reading
     let store = &open(&server.database("read")).await;
     add_agent(store, 1, None).await;
     let is_locked = &AtomicBool::new(false);
-    let waiting = "SELECT count(*) FROM pg_locks WHERE relation = 'credentials'::regclass AND NOT granted";
+    let waiting =
+        "SELECT count(*) FROM pg_locks WHERE relation = 'credentials'::regclass AND NOT granted";
     let is_migration_waiting = || server.query("read", waiting) != "0";
     // As a backup does, it holds the table until another call has got past the migration.
     let reading = pool(store).once(|c| async move {
-        c.batch("BEGIN; SET LOCAL idle_in_transaction_session_timeout = 0").await?;
-        c.batch("LOCK TABLE credentials IN ACCESS SHARE MODE").await?;
+        c.batch("BEGIN; SET LOCAL idle_in_transaction_session_timeout = 0")
+            .await?;
+        c.batch("LOCK TABLE credentials IN ACCESS SHARE MODE")
+            .await?;
         is_locked.store(true, Ordering::SeqCst);
         until("the migration waits for the table", is_migration_waiting).await;
         let caller = store.caller_by_hash(hash(1)).await;
@@ -27,10 +30,15 @@ async fn a_migration_that_waits_for_a_long_reader_keeps_nobody_else_from_reading
     let next = "ALTER TABLE credentials ADD COLUMN colour text";
     let migrating = async {
         until("the table is locked", || is_locked.load(Ordering::SeqCst)).await;
-        pool(store).once(|c| async move { migrate_beyond(&Sql::Postgres(&c), next).await }).await
+        pool(store)
+            .once(|c| async move { migrate_beyond(&Sql::Postgres(&c), next).await })
+            .await
     };
     assert_eq!(tokio::join!(reading, migrating), (Ok(()), Ok(())));
-    assert_eq!(server.query("read", "SELECT count(*) - count(colour) FROM credentials"), "1");
+    assert_eq!(
+        server.query("read", "SELECT count(*) - count(colour) FROM credentials"),
+        "1"
+    );
     store.close().await;
 }
 
@@ -49,11 +57,20 @@ async fn making_a_ticket_keeps_nobody_from_using_another_of_its_owner() {
         expires_at: at(10_000),
     };
     let (first, second) = (&ticket(1), &ticket(2));
-    store.create_stream_ticket(first.clone(), 10, at(0)).await.unwrap();
+    store
+        .create_stream_ticket(first.clone(), 10, at(0))
+        .await
+        .unwrap();
     let both = pool(store).write(|c| async move {
         stream_tickets::create(&Sql::Postgres(&c), second, 10, at(1)).await?;
-        Ok(store.use_stream_ticket(first.hash, first.task, at(1), at(100)).await)
+        Ok(store
+            .use_stream_ticket(first.hash, first.task, at(1), at(100))
+            .await)
     });
-    assert_eq!(both.await, Ok(Ok(first.clone())), "while the other is not even committed");
+    assert_eq!(
+        both.await,
+        Ok(Ok(first.clone())),
+        "while the other is not even committed"
+    );
     store.close().await;
 }

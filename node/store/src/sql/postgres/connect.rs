@@ -36,11 +36,17 @@ impl Secrets {
             super::url::read(&url).map(|(config, _)| config.get_password().map(<[u8]>::to_vec))
         })?;
         let roots = tls.roots.as_ref().map(|(_, file)| file.clone());
-        let files = [roots, tls.revoked.clone(), tls.certificate.clone(), tls.key.clone()];
-        let tls =
-            Reloading::new("the database certificates", files.into_iter().flatten().collect(), move || {
-                tls.client_config().map(MakeRustlsConnect::new)
-            })?;
+        let files = [
+            roots,
+            tls.revoked.clone(),
+            tls.certificate.clone(),
+            tls.key.clone(),
+        ];
+        let tls = Reloading::new(
+            "the database certificates",
+            files.into_iter().flatten().collect(),
+            move || tls.client_config().map(MakeRustlsConnect::new),
+        )?;
         Ok(Self { password, tls })
     }
 }
@@ -80,7 +86,11 @@ impl Target {
         } else if let Some(file) = settings.tls_ca {
             config.ssl_mode(SslMode::Require);
             tls.roots = Some(("store.tls_ca", file.into()));
-            tls.verify = if tls.verify == Verify::Chain { Verify::Chain } else { Verify::ChainAndName };
+            tls.verify = if tls.verify == Verify::Chain {
+                Verify::Chain
+            } else {
+                Verify::ChainAndName
+            };
         }
         if config.get_application_name().is_none() {
             config.application_name("muster");
@@ -101,7 +111,8 @@ impl Target {
         if config.get_keepalives_interval().is_none() {
             config.keepalives_interval(Duration::from_secs(1));
         }
-        let secrets = Arc::new(Secrets::load(settings.url.to_owned(), tls).map_err(StoreError::Unavailable)?);
+        let secrets =
+            Arc::new(Secrets::load(settings.url.to_owned(), tls).map_err(StoreError::Unavailable)?);
         Ok(Self {
             config,
             secrets,

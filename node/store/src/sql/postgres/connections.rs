@@ -4,8 +4,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use deadpool_postgres::{
-    Hook, HookError, Manager, ManagerConfig, Object, PoolError, QueueMode, RecyclingMethod, Runtime,
-    TimeoutType, Timeouts,
+    Hook, HookError, Manager, ManagerConfig, Object, PoolError, QueueMode, RecyclingMethod,
+    Runtime, TimeoutType, Timeouts,
 };
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_actors::runtime;
@@ -53,15 +53,28 @@ impl Connections {
         wait: Duration,
         siblings: Arc<Siblings>,
     ) -> StoreResult<Arc<Self>> {
-        let config = ManagerConfig { recycling_method: RecyclingMethod::Fast };
-        let manager =
-            Manager::from_connect(target.config.clone(), Servers::new(target.secrets.clone()), config);
+        let config = ManagerConfig {
+            recycling_method: RecyclingMethod::Fast,
+        };
+        let manager = Manager::from_connect(
+            target.config.clone(),
+            Servers::new(target.secrets.clone()),
+            config,
+        );
         let prepared = Hook::async_fn(move |client: &mut deadpool_postgres::ClientWrapper, _| {
             let session = session.clone();
-            Box::pin(async move { client.batch_execute(&session).await.map_err(HookError::Backend) })
+            Box::pin(async move {
+                client
+                    .batch_execute(&session)
+                    .await
+                    .map_err(HookError::Backend)
+            })
         });
-        let timeouts =
-            Timeouts { wait: Some(wait), create: Some(CONNECT_TIMEOUT), recycle: Some(CONNECT_TIMEOUT) };
+        let timeouts = Timeouts {
+            wait: Some(wait),
+            create: Some(CONNECT_TIMEOUT),
+            recycle: Some(CONNECT_TIMEOUT),
+        };
         let pool = deadpool_postgres::Pool::builder(manager)
             .max_size(size_max)
             // The latest is used again, so that spare connections become idle.
@@ -71,8 +84,17 @@ impl Connections {
             .post_create(prepared)
             .build()
             .map_err(|error| StoreError::Unavailable(error.to_string()))?;
-        let connections = Arc::new(Self { pool, permits: Arc::new(Permits::new(size_max)), wait, siblings });
-        connections.siblings.0.lock().push(Arc::downgrade(&connections));
+        let connections = Arc::new(Self {
+            pool,
+            permits: Arc::new(Permits::new(size_max)),
+            wait,
+            siblings,
+        });
+        connections
+            .siblings
+            .0
+            .lock()
+            .push(Arc::downgrade(&connections));
         Ok(connections)
     }
 
@@ -84,8 +106,15 @@ impl Connections {
         if self.pool.status().size > 0 {
             timeouts.create = Some(CONNECT_ANOTHER_TIMEOUT);
         }
-        let object = self.pool.timeout_get(&timeouts).await.map_err(|error| self.failure(error))?;
-        Ok(Borrowed { object, _permit: permit })
+        let object = self
+            .pool
+            .timeout_get(&timeouts)
+            .await
+            .map_err(|error| self.failure(error))?;
+        Ok(Borrowed {
+            object,
+            _permit: permit,
+        })
     }
 
     fn failure(&self, error: PoolError) -> Failure {
@@ -119,8 +148,13 @@ impl Connections {
         if size > 0 {
             return;
         }
-        let largest = self.siblings.all().into_iter().max_by_key(|sibling| sibling.pool.status().size);
-        if let Some((size, largest)) = largest.map(|largest| (largest.pool.status().size, largest)) {
+        let largest = self
+            .siblings
+            .all()
+            .into_iter()
+            .max_by_key(|sibling| sibling.pool.status().size);
+        if let Some((size, largest)) = largest.map(|largest| (largest.pool.status().size, largest))
+        {
             largest.shrink(size.saturating_sub(1).max(1));
             drop(largest.pool.retain(|_, _| false));
         }

@@ -41,9 +41,16 @@ impl ServerGeneration {
 
     /// Advances once, however many connections report the same failure.
     fn end(&self, generation: u64) {
-        let ended = self.0.compare_exchange(generation, generation + 1, Ordering::Relaxed, Ordering::Relaxed);
+        let ended = self.0.compare_exchange(
+            generation,
+            generation + 1,
+            Ordering::Relaxed,
+            Ordering::Relaxed,
+        );
         if ended.is_ok() {
-            tracing::warn!("the database server is unreachable or read-only; reopening all connections");
+            tracing::warn!(
+                "the database server is unreachable or read-only; reopening all connections"
+            );
         }
     }
 }
@@ -99,7 +106,9 @@ impl Lease {
         &self,
         mut asked: Pin<&mut (dyn Future<Output = Result<T, tokio_postgres::Error>> + Send)>,
     ) -> Result<T, Failure> {
-        let Some(answer_timeout) = self.terms.answer_timeout else { return Ok(asked.await?) };
+        let Some(answer_timeout) = self.terms.answer_timeout else {
+            return Ok(asked.await?);
+        };
         loop {
             let before = self.answers.load(Ordering::Relaxed);
             if let Ok(answer) = tokio::time::timeout(answer_timeout, asked.as_mut()).await {
@@ -116,10 +125,14 @@ impl Lease {
     async fn prepare(&self, sql: &str) -> Result<Prepared, Failure> {
         let object = self.object()?;
         Ok(match &self.terms.pooler {
-            None => Prepared::Named(self.answer(Box::pin(object.prepare_cached(sql)).as_mut()).await?),
+            None => Prepared::Named(
+                self.answer(Box::pin(object.prepare_cached(sql)).as_mut())
+                    .await?,
+            ),
             Some(pooler) => Prepared::Unnamed(
                 sql.into(),
-                self.answer(Box::pin(pooler.types(object, sql)).as_mut()).await?,
+                self.answer(Box::pin(pooler.types(object, sql)).as_mut())
+                    .await?,
             ),
         })
     }
@@ -127,18 +140,31 @@ impl Lease {
     async fn wait_for_begin(&self, sql: &str) {
         if *self.is_beginning.borrow() && !sql.starts_with("SELECT") {
             // The sender is a field of this lease, so it cannot have been dropped.
-            drop(self.is_beginning.subscribe().wait_for(|is_beginning| !is_beginning).await);
+            drop(
+                self.is_beginning
+                    .subscribe()
+                    .wait_for(|is_beginning| !is_beginning)
+                    .await,
+            );
         }
     }
 
     /// Sends the deferred statements and then `next`, and waits for all. `next` must be sent by its first poll.
-    async fn after_deferred<T>(&self, next: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    async fn after_deferred<T>(
+        &self,
+        next: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
         let deferred = std::mem::take(&mut *self.deferred.lock());
         let mut next = pin!(maybe_done(next));
-        let mut earlier: Vec<_> = deferred.iter().map(|one| maybe_done(self.run_deferred(one))).collect();
+        let mut earlier: Vec<_> = deferred
+            .iter()
+            .map(|one| maybe_done(self.run_deferred(one)))
+            .collect();
         // The combinators for many futures may yield before they have polled all, and COMMIT would then overtake some.
         poll_fn(|context| {
-            earlier.iter_mut().for_each(|statement| _ = Pin::new(statement).poll(context));
+            earlier
+                .iter_mut()
+                .for_each(|statement| _ = Pin::new(statement).poll(context));
             Poll::Ready(_ = next.as_mut().poll(context))
         })
         .await;
@@ -150,8 +176,12 @@ impl Lease {
 
     fn run_deferred<'a>(&'a self, deferred: &'a Deferred) -> Statement<'a, u64> {
         Box::pin(async move {
-            let parameters: Vec<Parameter<'_>> = deferred.parameters.iter().map(|value| value as _).collect();
-            self.answer(pin!(deferred.statement.execute(self.object()?, &parameters))).await
+            let parameters: Vec<Parameter<'_>> =
+                deferred.parameters.iter().map(|value| value as _).collect();
+            self.answer(pin!(
+                deferred.statement.execute(self.object()?, &parameters)
+            ))
+            .await
         })
     }
 
@@ -161,32 +191,47 @@ impl Lease {
             let statement = self.prepare(sql).await?;
             self.wait_for_begin(sql).await;
             let parameters = Encoded::all(parameters, statement.types())?;
-            self.deferred.lock().push(Deferred { statement, parameters });
+            self.deferred.lock().push(Deferred {
+                statement,
+                parameters,
+            });
             Ok(())
         })
     }
 
-    pub fn query<'a>(&'a self, sql: &'a str, parameters: &'a [Parameter<'a>]) -> Statement<'a, Vec<Row>> {
+    pub fn query<'a>(
+        &'a self,
+        sql: &'a str,
+        parameters: &'a [Parameter<'a>],
+    ) -> Statement<'a, Vec<Row>> {
         Box::pin(async move {
             let statement = self.prepare(sql).await?;
             self.wait_for_begin(sql).await;
-            self.after_deferred(self.answer(pin!(statement.query(self.object()?, parameters)))).await
+            self.after_deferred(self.answer(pin!(statement.query(self.object()?, parameters))))
+                .await
         })
     }
 
     /// The rows of a query without parameters, as they arrive.
     pub async fn stream(&self, sql: &str) -> Result<tokio_postgres::RowStream, Failure> {
-        self.after_deferred(self.answer(pin!(self.object()?.query_raw(sql, [0_i64; 0])))).await
+        self.after_deferred(self.answer(pin!(self.object()?.query_raw(sql, [0_i64; 0]))))
+            .await
     }
 
     /// The first row of a query, if there is one.
-    pub async fn optional(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<Option<Row>, Failure> {
+    pub async fn optional(
+        &self,
+        sql: &str,
+        parameters: &[Parameter<'_>],
+    ) -> Result<Option<Row>, Failure> {
         Ok(self.query(sql, parameters).await?.into_iter().next())
     }
 
     /// The first row of a query; `NotFound` if there is none.
     pub async fn one(&self, sql: &str, parameters: &[Parameter<'_>]) -> Result<Row, Failure> {
-        self.optional(sql, parameters).await?.ok_or(Failure::Refused(StoreError::NotFound))
+        self.optional(sql, parameters)
+            .await?
+            .ok_or(Failure::Refused(StoreError::NotFound))
     }
 
     /// Runs a query that returns a single number.
@@ -196,11 +241,16 @@ impl Lease {
     }
 
     /// Runs a statement; returns the number of changed rows.
-    pub fn execute<'a>(&'a self, sql: &'a str, parameters: &'a [Parameter<'a>]) -> Statement<'a, u64> {
+    pub fn execute<'a>(
+        &'a self,
+        sql: &'a str,
+        parameters: &'a [Parameter<'a>],
+    ) -> Statement<'a, u64> {
         Box::pin(async move {
             let statement = self.prepare(sql).await?;
             self.wait_for_begin(sql).await;
-            self.after_deferred(self.answer(pin!(statement.execute(self.object()?, parameters)))).await
+            self.after_deferred(self.answer(pin!(statement.execute(self.object()?, parameters))))
+                .await
         })
     }
 
@@ -218,8 +268,16 @@ impl Lease {
     }
 
     async fn send_batch(&self, sql: &str) -> Result<(), Failure> {
-        let pooled = self.terms.pooler.as_ref().and_then(|pooler| pooler.with_settings(sql));
-        self.answer(pin!(self.object()?.batch_execute(pooled.as_deref().unwrap_or(sql)))).await
+        let pooled = self
+            .terms
+            .pooler
+            .as_ref()
+            .and_then(|pooler| pooler.with_settings(sql));
+        self.answer(pin!(
+            self.object()?
+                .batch_execute(pooled.as_deref().unwrap_or(sql))
+        ))
+        .await
     }
 
     /// Sends `begin`, and runs `statements` without waiting for its reply. The outer error is that of `begin`.
@@ -234,13 +292,16 @@ impl Lease {
             self.is_beginning.send_replace(false);
             Ok(())
         };
-        try_join(begun, async { Ok(statements.await) }).await.map(|((), result)| result)
+        try_join(begun, async { Ok(statements.await) })
+            .await
+            .map(|((), result)| result)
     }
 
     /// COMMIT has no reply timeout, because it blocks while a synchronous standby is unavailable. It rolls back if a deferred
     /// statement has failed.
     pub(super) async fn commit(&self) -> Result<(), Failure> {
-        self.after_deferred(async { Ok(self.object()?.batch_execute("COMMIT").await?) }).await
+        self.after_deferred(async { Ok(self.object()?.batch_execute("COMMIT").await?) })
+            .await
     }
 
     pub(super) async fn roll_back(&self) -> Result<(), Failure> {
@@ -286,7 +347,9 @@ impl Drop for Lease {
     fn drop(&mut self) {
         let is_current = self.terms.server_generation.current() == self.terms.generation;
         match self.object.take() {
-            Some(object) if !(*self.is_at_rest.get_mut() && is_current) => drop(Object::take(object.object)),
+            Some(object) if !(*self.is_at_rest.get_mut() && is_current) => {
+                drop(Object::take(object.object))
+            }
             _ => {}
         }
     }

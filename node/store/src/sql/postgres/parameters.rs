@@ -18,7 +18,11 @@ impl Encoded {
     pub fn all(parameters: &[Parameter<'_>], types: &[Type]) -> Result<Vec<Self>, Failure> {
         let invalid = |problem: String| Failure::from(StoreError::Unavailable(problem));
         if parameters.len() != types.len() {
-            return Err(invalid(format!("expected {} parameters but got {}", types.len(), parameters.len())));
+            return Err(invalid(format!(
+                "expected {} parameters but got {}",
+                types.len(),
+                parameters.len()
+            )));
         }
         let encode = |(parameter, kind): (&Parameter<'_>, &Type)| {
             let mut bytes = BytesMut::new();
@@ -34,7 +38,9 @@ impl Encoded {
 
 impl ToSql for Encoded {
     fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn Error + Sync + Send>> {
-        let Some(bytes) = &self.0 else { return Ok(IsNull::Yes) };
+        let Some(bytes) = &self.0 else {
+            return Ok(IsNull::Yes);
+        };
         out.extend_from_slice(bytes);
         Ok(IsNull::No)
     }

@@ -22,7 +22,10 @@ impl Permits {
         Self {
             semaphore: Arc::new(Semaphore::new(max)),
             max,
-            counts: Mutex::new(Counts { allowed: max, surplus: 0 }),
+            counts: Mutex::new(Counts {
+                allowed: max,
+                surplus: 0,
+            }),
         }
     }
 
@@ -75,10 +78,16 @@ mod tests {
         let permits = Permits::new(4);
         let all = || std::iter::from_fn(|| permits.acquire().now_or_never()?).collect::<Vec<_>>();
         let held = all();
-        assert_eq!((held.len(), permits.lower_to(2), permits.lower_to(1)), (4, true, false));
+        assert_eq!(
+            (held.len(), permits.lower_to(2), permits.lower_to(1)),
+            (4, true, false)
+        );
         assert!(permits.raise());
         drop(held);
         assert_eq!(all().len(), 2);
-        assert_eq!((permits.raise(), permits.raise(), all().len()), (true, false, 4));
+        assert_eq!(
+            (permits.raise(), permits.raise(), all().len()),
+            (true, false, 4)
+        );
     }
 }

@@ -77,9 +77,16 @@ impl Pool {
     ) -> StoreResult<Self> {
         let call_timeout = Duration::from_millis(limits.store_call_timeout_ms);
         let mut session = session_settings(limits, plans, target);
-        let pooler = target.is_pooled.then(|| Arc::new(Pooler::new(std::mem::take(&mut session))));
-        let connections =
-            Connections::new(target, connections_max, session, call_timeout, shared.connections.clone())?;
+        let pooler = target
+            .is_pooled
+            .then(|| Arc::new(Pooler::new(std::mem::take(&mut session))));
+        let connections = Connections::new(
+            target,
+            connections_max,
+            session,
+            call_timeout,
+            shared.connections.clone(),
+        )?;
         let generation = Mutex::new(shared.server_generation.current());
         Ok(Self {
             connections,
@@ -103,8 +110,11 @@ impl Pool {
     }
 
     async fn connect(&self, answer_timeout: Option<Duration>) -> Result<Connection, Failure> {
-        let background_permit =
-            if background::is_current() { Box::pin(self.background_permit()).await } else { None };
+        let background_permit = if background::is_current() {
+            Box::pin(self.background_permit()).await
+        } else {
+            None
+        };
         let terms = Terms {
             server_generation: self.shared.server_generation.clone(),
             generation: self.generation(),
@@ -112,15 +122,21 @@ impl Pool {
             pooler: self.pooler.clone(),
             _background_permit: background_permit,
         };
-        Ok(Arc::new(Lease::new(metrics::pool_wait(self.connections.get()).await?, terms)))
+        Ok(Arc::new(Lease::new(
+            metrics::pool_wait(self.connections.get()).await?,
+            terms,
+        )))
     }
 
     /// Periodic jobs wake together, and would each keep a connection open. One that takes long holds up no other.
     async fn background_permit(&self) -> Option<OwnedSemaphorePermit> {
-        tokio::time::timeout(BACKGROUND_WAIT, self.shared.background_permit.clone().acquire_owned())
-            .await
-            .ok()?
-            .ok()
+        tokio::time::timeout(
+            BACKGROUND_WAIT,
+            self.shared.background_permit.clone().acquire_owned(),
+        )
+        .await
+        .ok()?
+        .ok()
     }
 
     /// Runs statements that may be applied twice, without a ticket or a transaction around them.
@@ -193,10 +209,15 @@ impl Pool {
         let mut retries = Retries::new();
         let trying = async {
             loop {
-                match self.try_write(&ticket, lock_wait, &mut in_doubt, &run).await {
+                match self
+                    .try_write(&ticket, lock_wait, &mut in_doubt, &run)
+                    .await
+                {
                     Ok(result) => return Ok(result),
                     Err(failure)
-                        if lock_wait.is_some() && in_doubt.is_none() && failure.is_lock_conflict() =>
+                        if lock_wait.is_some()
+                            && in_doubt.is_none()
+                            && failure.is_lock_conflict() =>
                     {
                         metrics::LOCK_TIMEOUTS.inc();
                         return Err(StoreError::Locked);
@@ -223,8 +244,13 @@ impl Pool {
         let connection = self.connect(Some(self.answer_timeout)).await?;
         connection.set_at_rest(false);
         let mut begin = ticket.begin();
-        begin.extend(lock_wait.map(|wait| format!("; SET LOCAL lock_timeout = {}", wait.as_millis().max(1))));
-        let ended = match connection.begin_with(&begin, pin!(run(connection.clone()))).await {
+        begin.extend(
+            lock_wait.map(|wait| format!("; SET LOCAL lock_timeout = {}", wait.as_millis().max(1))),
+        );
+        let ended = match connection
+            .begin_with(&begin, pin!(run(connection.clone())))
+            .await
+        {
             Ok(Ok(result)) => {
                 *in_doubt = Some(result);
                 let committed = connection.commit().await;
@@ -245,7 +271,8 @@ impl Pool {
         }
         connection.set_at_rest(true);
         in_doubt.take().ok_or_else(|| {
-            StoreError::Unavailable("internal error: the result of a database call was lost".into()).into()
+            StoreError::Unavailable("internal error: the result of a database call was lost".into())
+                .into()
         })
     }
 

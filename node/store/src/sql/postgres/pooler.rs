@@ -21,13 +21,19 @@ pub(super) struct Pooler {
 
 impl Pooler {
     pub fn new(settings: String) -> Self {
-        Self { settings, types: Cache::new(STATEMENTS_MAX) }
+        Self {
+            settings,
+            types: Cache::new(STATEMENTS_MAX),
+        }
     }
 
     /// Adds the settings to statements that begin a transaction.
     pub fn with_settings(&self, statements: &str) -> Option<String> {
         let rest = statements.strip_prefix("BEGIN")?;
-        Some(format!("BEGIN ISOLATION LEVEL READ COMMITTED; {}{rest}", self.settings))
+        Some(format!(
+            "BEGIN ISOLATION LEVEL READ COMMITTED; {}{rest}",
+            self.settings
+        ))
     }
 
     /// A statement's parameter types. The server is asked once, with a statement that is closed in the same transaction.
@@ -55,14 +61,22 @@ impl Prepared {
         }
     }
 
-    pub async fn query(&self, client: &Client, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Error> {
+    pub async fn query(
+        &self,
+        client: &Client,
+        parameters: &[Parameter<'_>],
+    ) -> Result<Vec<Row>, Error> {
         match self {
             Self::Named(statement) => client.query(statement, parameters).await,
             Self::Unnamed(sql, _) => client.query_typed(sql, &self.typed(parameters)).await,
         }
     }
 
-    pub async fn execute(&self, client: &Client, parameters: &[Parameter<'_>]) -> Result<u64, Error> {
+    pub async fn execute(
+        &self,
+        client: &Client,
+        parameters: &[Parameter<'_>],
+    ) -> Result<u64, Error> {
         match self {
             Self::Named(statement) => client.execute(statement, parameters).await,
             Self::Unnamed(sql, _) => client.execute_typed(sql, &self.typed(parameters)).await,
@@ -70,6 +84,10 @@ impl Prepared {
     }
 
     fn typed<'a>(&self, parameters: &[Parameter<'a>]) -> Vec<(Parameter<'a>, Type)> {
-        parameters.iter().copied().zip(self.types().iter().cloned()).collect()
+        parameters
+            .iter()
+            .copied()
+            .zip(self.types().iter().cloned())
+            .collect()
     }
 }

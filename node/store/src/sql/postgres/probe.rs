@@ -62,16 +62,28 @@ async fn try_probe(target: &Target) -> Result<Probed, Failure> {
         Some(schema) => Some(schema.clone()),
         None => own_schema(&first).await?,
     };
-    Ok(Probed { schema, is_pooled, connections_max: limit.parse().unwrap_or(usize::MAX) })
+    Ok(Probed {
+        schema,
+        is_pooled,
+        connections_max: limit.parse().unwrap_or(usize::MAX),
+    })
 }
 
 /// The first row as text, in which NULL is empty.
 async fn row<const N: usize>(client: &Client, query: &str) -> Result<[String; N], Failure> {
     let messages = client.simple_query(query).await?;
-    let row = messages
-        .iter()
-        .find_map(|message| if let SimpleQueryMessage::Row(row) = message { Some(row) } else { None });
-    Ok(std::array::from_fn(|at| row.and_then(|row| row.try_get(at).ok()?).unwrap_or_default().to_owned()))
+    let row = messages.iter().find_map(|message| {
+        if let SimpleQueryMessage::Row(row) = message {
+            Some(row)
+        } else {
+            None
+        }
+    });
+    Ok(std::array::from_fn(|at| {
+        row.and_then(|row| row.try_get(at).ok()?)
+            .unwrap_or_default()
+            .to_owned()
+    }))
 }
 
 /// Whether the two connections fail to have one server process each.
@@ -79,7 +91,9 @@ async fn share_sessions(first: &Client, second: &Client) -> Result<bool, Failure
     let mut processes = [BTreeSet::new(), BTreeSet::new()];
     for client in [0, 0, 1, 1, 0, 1] {
         let asked = row::<1>([first, second][client], "SELECT pg_backend_pid()");
-        let Ok(process) = tokio::time::timeout(SECOND_WITHIN, asked).await else { return Ok(false) };
+        let Ok(process) = tokio::time::timeout(SECOND_WITHIN, asked).await else {
+            return Ok(false);
+        };
         processes[client].insert(process?);
     }
     Ok(processes.iter().any(|seen| seen.len() > 1) || processes[0] == processes[1])
@@ -94,13 +108,23 @@ async fn own_schema(client: &Client) -> Result<Option<String>, Failure> {
         LEFT JOIN pg_class c ON c.oid = found.id LEFT JOIN pg_namespace n ON n.oid = c.relnamespace";
     let [path, of_user, with_tables, is_owner] = row(client, query).await?;
     let names = path.split(',').map(str::trim).map(|name| {
-        match name.strip_prefix('"').and_then(|name| name.strip_suffix('"')) {
+        match name
+            .strip_prefix('"')
+            .and_then(|name| name.strip_suffix('"'))
+        {
             Some(name) => name.replace("\"\"", "\""),
             None => name.to_lowercase(),
         }
     });
-    let mut names = names.map(|name| if name == "$user" { (of_user.clone(), true) } else { (name, false) });
-    let Some((first, is_of_user)) = names.find(|(name, _)| !name.is_empty() && !name.starts_with("pg_"))
+    let mut names = names.map(|name| {
+        if name == "$user" {
+            (of_user.clone(), true)
+        } else {
+            (name, false)
+        }
+    });
+    let Some((first, is_of_user)) =
+        names.find(|(name, _)| !name.is_empty() && !name.starts_with("pg_"))
     else {
         return Err(StoreError::Unavailable(
             "the role's `search_path` contains no schema; set `store.schema` to the PostgreSQL schema \

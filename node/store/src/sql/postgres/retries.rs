@@ -9,14 +9,19 @@ use tokio_postgres::error::SqlState;
 use super::lease::Lease;
 use crate::sql::failure::Failure;
 
-const BACKOFF: Backoff = Backoff { first_ms: 5, max_ms: 250 };
+const BACKOFF: Backoff = Backoff {
+    first_ms: 5,
+    max_ms: 250,
+};
 /// Maximum attempts per call. The call timeout also applies.
 const TRIES_MAX: u32 = 100;
 
 /// Commits each statement that a failure asks for by itself. One that times out is skipped, since the next attempt asks for it
 /// again.
 pub(super) async fn prepare_retry(connection: &Lease, failure: &Failure) -> Result<(), Failure> {
-    let Failure::RetryAfter(statements) = failure else { return Ok(()) };
+    let Failure::RetryAfter(statements) = failure else {
+        return Ok(());
+    };
     if !connection.set_at_rest(false) {
         return Ok(());
     }
@@ -42,7 +47,10 @@ pub(super) struct Retries {
 
 impl Retries {
     pub fn new() -> Self {
-        Self { tries: 0, last: None }
+        Self {
+            tries: 0,
+            last: None,
+        }
     }
 
     /// Backs off after a transient failure. Returns the error if it is permanent or no attempts are left.
@@ -59,6 +67,7 @@ impl Retries {
 
     /// The error to return on timeout.
     pub fn over(self) -> StoreError {
-        self.last.unwrap_or_else(|| StoreError::Unavailable("no answer in time".into()))
+        self.last
+            .unwrap_or_else(|| StoreError::Unavailable("no answer in time".into()))
     }
 }

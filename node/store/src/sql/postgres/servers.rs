@@ -50,7 +50,10 @@ type Connected = Result<(Client, JoinHandle<()>), Error>;
 impl Servers {
     #[must_use]
     pub fn new(secrets: Arc<Secrets>) -> Self {
-        Self { secrets, last: Mutex::new(None) }
+        Self {
+            secrets,
+            last: Mutex::new(None),
+        }
     }
 
     pub(super) async fn find(&self, mut config: Config) -> Connected {
@@ -82,7 +85,18 @@ impl Servers {
         }
         match refusal {
             Some(error) => Err(error),
-            None => self.ask(&config, Place { host: None, address: None, port: None }).await.1,
+            None => {
+                self.ask(
+                    &config,
+                    Place {
+                        host: None,
+                        address: None,
+                        port: None,
+                    },
+                )
+                .await
+                .1
+            }
         }
     }
 
@@ -116,7 +130,11 @@ fn more_telling(before: Option<Error>, error: Error) -> Error {
 
 /// All candidate servers, in URL order.
 async fn places(config: &Config) -> Vec<Place> {
-    let (hosts, addresses, ports) = (config.get_hosts(), config.get_hostaddrs(), config.get_ports());
+    let (hosts, addresses, ports) = (
+        config.get_hosts(),
+        config.get_hostaddrs(),
+        config.get_ports(),
+    );
     let mut places = Vec::new();
     for index in 0..hosts.len().max(addresses.len()) {
         let host = hosts.get(index).cloned();
@@ -126,12 +144,24 @@ async fn places(config: &Config) -> Vec<Place> {
             (Some(Host::Tcp(name)), None) => lookup_host((name.as_str(), 0)).await.ok(),
             _ => None,
         };
-        let found: Vec<IpAddr> = found.into_iter().flatten().map(|found| found.ip()).collect();
+        let found: Vec<IpAddr> = found
+            .into_iter()
+            .flatten()
+            .map(|found| found.ip())
+            .collect();
         if found.is_empty() {
             // If the name did not resolve, the connection attempt reports that.
-            places.push(Place { host, address, port });
+            places.push(Place {
+                host,
+                address,
+                port,
+            });
         } else {
-            places.extend(found.into_iter().map(|ip| Place { host: host.clone(), address: Some(ip), port }));
+            places.extend(found.into_iter().map(|ip| Place {
+                host: host.clone(),
+                address: Some(ip),
+                port,
+            }));
         }
     }
     places
@@ -182,7 +212,11 @@ fn at(config: &Config, place: &Place) -> Config {
     let is_local = matches!(place.host, Some(Host::Unix(_))) && place.address.is_none();
     one.keepalives(config.get_keepalives())
         .keepalives_idle(config.get_keepalives_idle())
-        .ssl_mode(if is_local { SslMode::Disable } else { config.get_ssl_mode() })
+        .ssl_mode(if is_local {
+            SslMode::Disable
+        } else {
+            config.get_ssl_mode()
+        })
         .ssl_negotiation(config.get_ssl_negotiation())
         .channel_binding(config.get_channel_binding())
         .target_session_attrs(config.get_target_session_attrs());
@@ -196,20 +230,38 @@ mod tests {
     #[tokio::test]
     async fn every_host_and_address_is_a_place_with_its_own_port() {
         let config: Config =
-            "postgres://me:secret@127.0.0.1:5001,127.0.0.2:5002/muster?options=-cx%3D1".parse().unwrap();
+            "postgres://me:secret@127.0.0.1:5001,127.0.0.2:5002/muster?options=-cx%3D1"
+                .parse()
+                .unwrap();
         let found = places(&config).await;
-        let ends: Vec<_> =
-            found.iter().map(|place| (place.address.unwrap().to_string(), place.port.unwrap())).collect();
-        assert_eq!(ends, [("127.0.0.1".to_owned(), 5001), ("127.0.0.2".to_owned(), 5002)]);
+        let ends: Vec<_> = found
+            .iter()
+            .map(|place| (place.address.unwrap().to_string(), place.port.unwrap()))
+            .collect();
+        assert_eq!(
+            ends,
+            [
+                ("127.0.0.1".to_owned(), 5001),
+                ("127.0.0.2".to_owned(), 5002)
+            ]
+        );
         let second = at(&config, &found[1]);
-        assert_eq!((second.get_hosts().len(), second.get_ports()), (1, &[5002][..]));
+        assert_eq!(
+            (second.get_hosts().len(), second.get_ports()),
+            (1, &[5002][..])
+        );
         assert_eq!(second.get_password(), Some(&b"secret"[..]));
         assert_eq!(
             (second.get_user(), second.get_dbname(), second.get_options()),
             (Some("me"), Some("muster"), Some("-cx=1"))
         );
-        let local: Config = "postgres://me@%2Frun/muster?sslmode=require".parse().unwrap();
-        assert_eq!(at(&local, &places(&local).await[0]).get_ssl_mode(), SslMode::Disable);
+        let local: Config = "postgres://me@%2Frun/muster?sslmode=require"
+            .parse()
+            .unwrap();
+        assert_eq!(
+            at(&local, &places(&local).await[0]).get_ssl_mode(),
+            SslMode::Disable
+        );
         let nowhere: Config = "postgres://me@name.invalid/muster".parse().unwrap();
         let found = places(&nowhere).await;
         assert_eq!((found.len(), found[0].address), (1, None));

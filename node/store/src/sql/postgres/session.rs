@@ -28,7 +28,10 @@ pub const BY_KEY_SETTINGS: [(&str, &str); 6] = [
 /// The reply timeout of a statement: the server's timeout plus up to 50% for a busy machine, as far as the call timeout
 /// allows.
 pub(super) fn answer_timeout(limits: &Limits) -> Duration {
-    let (statement_ms, call_ms) = (limits.store_statement_timeout_ms, limits.store_call_timeout_ms);
+    let (statement_ms, call_ms) = (
+        limits.store_statement_timeout_ms,
+        limits.store_call_timeout_ms,
+    );
     Duration::from_millis(statement_ms + statement_ms.min(call_ms.saturating_sub(statement_ms)) / 2)
 }
 
@@ -52,7 +55,9 @@ pub(super) fn session_settings(limits: &Limits, plans: Plans, target: &Target) -
     let plans = match plans {
         Plans::ByStatistics => String::new(),
         Plans::ByKey => {
-            let by_key = BY_KEY_SETTINGS.map(|(name, value)| format!("{set} {name} = {value}; ")).concat();
+            let by_key = BY_KEY_SETTINGS
+                .map(|(name, value)| format!("{set} {name} = {value}; "))
+                .concat();
             // Citus needs a statement's values to find its shard.
             format!(
                 "{by_key}SELECT set_config('plan_cache_mode', 'auto', {is_local}) FROM pg_extension WHERE extname = 'citus'; "

@@ -39,8 +39,14 @@ struct Numbers {
 impl Tickets {
     #[must_use]
     pub fn new() -> Arc<Self> {
-        let numbers = Mutex::new(Numbers { next: 1, open: BTreeSet::new() });
-        Arc::new(Self { writer: AtomicI64::new(0), numbers })
+        let numbers = Mutex::new(Numbers {
+            next: 1,
+            open: BTreeSet::new(),
+        });
+        Arc::new(Self {
+            writer: AtomicI64::new(0),
+            numbers,
+        })
     }
 
     /// Sets the writer id.
@@ -52,7 +58,10 @@ impl Tickets {
     #[must_use]
     pub fn settled(&self) -> (i64, i64) {
         let numbers = self.numbers.lock();
-        (self.writer.load(Ordering::Relaxed), numbers.open.first().copied().unwrap_or(numbers.next))
+        (
+            self.writer.load(Ordering::Relaxed),
+            numbers.open.first().copied().unwrap_or(numbers.next),
+        )
     }
 
     pub fn take(self: &Arc<Self>) -> Ticket {
@@ -60,7 +69,10 @@ impl Tickets {
         let number = numbers.next;
         numbers.next += 1;
         numbers.open.insert(number);
-        Ticket { tickets: self.clone(), number }
+        Ticket {
+            tickets: self.clone(),
+            number,
+        }
     }
 }
 
@@ -76,7 +88,10 @@ impl Ticket {
     #[must_use]
     pub fn begin(&self) -> String {
         let writer = self.tickets.writer.load(Ordering::Relaxed);
-        format!("BEGIN; INSERT INTO writes (writer, number) VALUES ({writer}, {})", self.number)
+        format!(
+            "BEGIN; INSERT INTO writes (writer, number) VALUES ({writer}, {})",
+            self.number
+        )
     }
 }
 

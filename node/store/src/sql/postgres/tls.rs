@@ -9,12 +9,14 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::crypto::{CryptoProvider, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{
-    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, SubjectPublicKeyInfoDer,
-    UnixTime,
+    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName,
+    SubjectPublicKeyInfoDer, UnixTime,
 };
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+};
 use x509_cert::Certificate;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::{Decode, Encode};
@@ -58,8 +60,11 @@ impl Tls {
 
     fn with_certificates(&self) -> Result<ClientConfig, String> {
         let versions = [(&TLS12, self.is_without_1_2), (&TLS13, self.is_without_1_3)];
-        let versions: Vec<_> =
-            versions.into_iter().filter(|(_, is_without)| !is_without).map(|(version, _)| version).collect();
+        let versions: Vec<_> = versions
+            .into_iter()
+            .filter(|(_, is_without)| !is_without)
+            .map(|(version, _)| version)
+            .collect();
         let builder = ClientConfig::builder_with_provider(tls::provider())
             .with_protocol_versions(&versions)
             .map_err(|_| {
@@ -68,16 +73,28 @@ impl Tls {
             })?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(self.verifier()?));
-        let Some(certificate) = &self.certificate else { return Ok(builder.with_no_client_auth()) };
-        let chain = tls::certificates(certificate).map_err(|problem| format!("sslcert: {problem}"))?;
+        let Some(certificate) = &self.certificate else {
+            return Ok(builder.with_no_client_auth());
+        };
+        let chain =
+            tls::certificates(certificate).map_err(|problem| format!("sslcert: {problem}"))?;
         let file = self.key.as_ref().unwrap_or(certificate);
         let key = PrivateKeyDer::from_pem_file(file).map_err(|error| {
-            format!("sslkey: {}: {error}. The key file must be PEM without a passphrase", file.display())
+            format!(
+                "sslkey: {}: {error}. The key file must be PEM without a passphrase",
+                file.display()
+            )
         })?;
         // Avoids `with_client_auth_cert`, which cannot read a certificate of X.509 version 1.
-        let key =
-            tls::provider().key_provider.load_private_key(key).map_err(|error| format!("sslkey: {error}"))?;
-        Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key)))))
+        let key = tls::provider()
+            .key_provider
+            .load_private_key(key)
+            .map_err(|error| format!("sslkey: {error}"))?;
+        Ok(
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(
+                chain, key,
+            )))),
+        )
     }
 
     fn verifier(&self) -> Result<Verifier, String> {
@@ -87,16 +104,24 @@ impl Tls {
                 tls::certificates(file).map_err(|problem| format!("{setting}: {problem}"))?
             }
             None if self.verify == Verify::Optional => {
-                return Ok(Verifier { provider, chain: None, trusted: Vec::new(), checks_name });
+                return Ok(Verifier {
+                    provider,
+                    chain: None,
+                    trusted: Vec::new(),
+                    checks_name,
+                });
             }
             None => rustls_native_certs::load_native_certs().certs,
         };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
-        let revoked =
-            self.revoked.iter().map(|file| CertificateRevocationListDer::pem_file_iter(file)?.collect());
-        let revoked: Vec<Vec<_>> =
-            revoked.collect::<Result<_, _>>().map_err(|error| format!("sslcrl: {error}"))?;
+        let revoked = self
+            .revoked
+            .iter()
+            .map(|file| CertificateRevocationListDer::pem_file_iter(file)?.collect());
+        let revoked: Vec<Vec<_>> = revoked
+            .collect::<Result<_, _>>()
+            .map_err(|error| format!("sslcrl: {error}"))?;
         let chain = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
             .with_crls(revoked.into_iter().flatten())
             .allow_unknown_revocation_status()
@@ -107,7 +132,12 @@ impl Tls {
                     certificates to trust"
                 )
             })?;
-        Ok(Verifier { provider, chain: Some(chain), trusted, checks_name })
+        Ok(Verifier {
+            provider,
+            chain: Some(chain),
+            trusted,
+            checks_name,
+        })
     }
 }
 
@@ -126,8 +156,12 @@ fn parsed(certificate: &CertificateDer<'_>) -> Result<Certificate, Error> {
 
 /// Read here, because rustls reads only certificates of X.509 version 3.
 fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
-    let key = parsed(certificate)?.tbs_certificate.subject_public_key_info.to_der();
-    key.map(Into::into).map_err(|_| CertificateError::BadEncoding.into())
+    let key = parsed(certificate)?
+        .tbs_certificate
+        .subject_public_key_info
+        .to_der();
+    key.map(Into::into)
+        .map_err(|_| CertificateError::BadEncoding.into())
 }
 
 /// As in libpq, the common name counts if the certificate has no alternative names.
@@ -136,7 +170,10 @@ fn has_name(certificate: &Certificate, host: &ServerName<'_>) -> bool {
     let is_host = |name: &str| {
         let parent = || host.split_once('.').map(|(_, parent)| parent);
         name.eq_ignore_ascii_case(&host)
-            || name.strip_prefix("*.").zip(parent()).is_some_and(|(a, b)| a.eq_ignore_ascii_case(b))
+            || name
+                .strip_prefix("*.")
+                .zip(parent())
+                .is_some_and(|(a, b)| a.eq_ignore_ascii_case(b))
     };
     match certificate.tbs_certificate.get::<SubjectAltName>() {
         Ok(Some((_, names))) => names.0.iter().any(|name| match (name, host.parse()) {
@@ -150,7 +187,12 @@ fn has_name(certificate: &Certificate, host: &ServerName<'_>) -> bool {
             _ => false,
         }),
         Ok(None) => {
-            let parts = certificate.tbs_certificate.subject.0.iter().flat_map(|part| part.0.iter());
+            let parts = certificate
+                .tbs_certificate
+                .subject
+                .0
+                .iter()
+                .flat_map(|part| part.0.iter());
             parts
                 .filter(|part| part.oid == COMMON_NAME)
                 .any(|part| std::str::from_utf8(part.value.value()).is_ok_and(is_host))
@@ -168,8 +210,12 @@ impl ServerCertVerifier for Verifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some(chain) = &self.chain else { return Ok(ServerCertVerified::assertion()) };
-        let Err(error) = chain.verify_server_cert(end_entity, intermediates, host, ocsp_response, now) else {
+        let Some(chain) = &self.chain else {
+            return Ok(ServerCertVerified::assertion());
+        };
+        let Err(error) =
+            chain.verify_server_cert(end_entity, intermediates, host, ocsp_response, now)
+        else {
             return Ok(ServerCertVerified::assertion());
         };
         let certificate = parsed(end_entity)?;
@@ -185,7 +231,10 @@ impl ServerCertVerifier for Verifier {
         let valid = validity.not_before.to_unix_duration().as_secs()
             ..=validity.not_after.to_unix_duration().as_secs();
         let is_trusted = self.trusted.contains(end_entity) && valid.contains(&now.as_secs());
-        match (is_of_name || is_trusted, !self.checks_name || has_name(&certificate, host)) {
+        match (
+            is_of_name || is_trusted,
+            !self.checks_name || has_name(&certificate, host),
+        ) {
             (true, true) => Ok(ServerCertVerified::assertion()),
             (true, false) if !is_of_name => Err(CertificateError::NotValidForName.into()),
             _ => Err(error),
@@ -199,12 +248,20 @@ impl ServerCertVerifier for Verifier {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let key = public_key(certificate)?;
-        let key = webpki::RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
-        let schemes = self.provider.signature_verification_algorithms.mapping.iter();
-        let mut algorithms =
-            schemes.filter(|(scheme, _)| *scheme == signed.scheme).flat_map(|(_, algorithms)| *algorithms);
-        let is_valid =
-            algorithms.any(|algorithm| key.verify_signature(*algorithm, message, signed.signature()).is_ok());
+        let key = webpki::RawPublicKeyEntity::try_from(&key)
+            .map_err(|_| CertificateError::BadEncoding)?;
+        let schemes = self
+            .provider
+            .signature_verification_algorithms
+            .mapping
+            .iter();
+        let mut algorithms = schemes
+            .filter(|(scheme, _)| *scheme == signed.scheme)
+            .flat_map(|(_, algorithms)| *algorithms);
+        let is_valid = algorithms.any(|algorithm| {
+            key.verify_signature(*algorithm, message, signed.signature())
+                .is_ok()
+        });
         if is_valid {
             Ok(HandshakeSignatureValid::assertion())
         } else {
@@ -227,6 +284,8 @@ impl ServerCertVerifier for Verifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }

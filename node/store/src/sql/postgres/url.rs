@@ -31,7 +31,9 @@ pub(super) fn read(url: &str) -> Result<(Config, Tls), String> {
     let (base, query) = split(url);
     let mut read = Read::default();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-        let (name, value) = pair.split_once('=').ok_or("each parameter must have the form NAME=VALUE")?;
+        let (name, value) = pair
+            .split_once('=')
+            .ok_or("each parameter must have the form NAME=VALUE")?;
         let value = percent_decode_str(value).decode_utf8_lossy();
         if !value.is_empty() {
             read.parameter(name, &value)?;
@@ -51,7 +53,9 @@ pub(super) fn read(url: &str) -> Result<(Config, Tls), String> {
         );
     }
     if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
-        SOCKET_FOLDERS.into_iter().for_each(|folder| _ = config.host_path(folder));
+        SOCKET_FOLDERS
+            .into_iter()
+            .for_each(|folder| _ = config.host_path(folder));
     }
     // The driver starts TLS only with a host's name.
     if config.get_hosts().is_empty() {
@@ -65,7 +69,9 @@ pub(super) fn read(url: &str) -> Result<(Config, Tls), String> {
     }
     config.ssl_mode(read.mode.unwrap_or(SslMode::Prefer));
     read.tls.is_direct = config.get_ssl_negotiation() == SslNegotiation::Direct;
-    read.tls.certificate.take_if(|_| read.is_without_certificate);
+    read.tls
+        .certificate
+        .take_if(|_| read.is_without_certificate);
     if let Some(file) = read.passfile.filter(|_| config.get_password().is_none()) {
         let lines = std::fs::read_to_string(&file).map_err(|error| format!("passfile: {error}"))?;
         if let Some(password) = password_in(&lines, &config) {
@@ -77,9 +83,17 @@ pub(super) fn read(url: &str) -> Result<(Config, Tls), String> {
 
 /// The password file that the URL names.
 pub(super) fn passfile(url: &str) -> Option<PathBuf> {
-    let mut files = split(url).1.rsplit('&').filter_map(|pair| pair.strip_prefix("passfile="));
+    let mut files = split(url)
+        .1
+        .rsplit('&')
+        .filter_map(|pair| pair.strip_prefix("passfile="));
     let file = files.find(|file| !file.is_empty())?;
-    Some(percent_decode_str(file).decode_utf8_lossy().into_owned().into())
+    Some(
+        percent_decode_str(file)
+            .decode_utf8_lossy()
+            .into_owned()
+            .into(),
+    )
 }
 
 /// Whether the URL says that it leads to a pooler in transaction mode, as those made for Prisma do.
@@ -91,14 +105,18 @@ pub(super) fn names_pooler(url: &str) -> bool {
 fn split(url: &str) -> (&str, &str) {
     let authority = url.find("://").map_or(0, |at| at + 3);
     let is_in_query = |at: &usize| {
-        url[authority..*at].split_once('?').is_some_and(|(path, _)| path.contains('/') || path.is_empty())
+        url[authority..*at]
+            .split_once('?')
+            .is_some_and(|(path, _)| path.contains('/') || path.is_empty())
     };
     let host = url[authority..]
         .find('@')
         .map(|at| authority + at)
         .filter(|at| !is_in_query(at))
         .unwrap_or(authority);
-    url[host..].find('?').map_or((url, ""), |at| (&url[..host + at], &url[host + at + 1..]))
+    url[host..]
+        .find('?')
+        .map_or((url, ""), |at| (&url[..host + at], &url[host + at + 1..]))
 }
 
 #[derive(Default)]
@@ -116,7 +134,9 @@ impl Read {
     fn parameter(&mut self, name: &str, value: &str) -> Result<(), String> {
         match (name, value) {
             ("sslmode", "disable") => self.mode = Some(SslMode::Disable),
-            ("sslmode", "allow" | "prefer") | ("requiressl", "0") => self.mode = Some(SslMode::Prefer),
+            ("sslmode", "allow" | "prefer") | ("requiressl", "0") => {
+                self.mode = Some(SslMode::Prefer)
+            }
             ("sslmode", "require") | ("requiressl", "1") | ("ssl", "true") => {
                 self.mode = Some(SslMode::Require)
             }
@@ -156,7 +176,9 @@ impl Read {
                 ));
             }
             ("pgbouncer", "true" | "false") => {}
-            ("pgbouncer", _) => return Err("the URL parameter `pgbouncer` must be `true` or `false`".into()),
+            ("pgbouncer", _) => {
+                return Err("the URL parameter `pgbouncer` must be `true` or `false`".into());
+            }
             _ if WITHOUT_EFFECT.contains(&name) => {}
             _ => self.pass_on(name, name, value)?,
         }
@@ -168,27 +190,54 @@ impl Read {
         if self.hosts.is_empty() && self.ports.is_empty() {
             return Ok(base.into());
         }
-        let start = base.find('@').map(|at| at + 1).or(base.find("://").map(|at| at + 3)).unwrap_or(0);
+        let start = base
+            .find('@')
+            .map(|at| at + 1)
+            .or(base.find("://").map(|at| at + 3))
+            .unwrap_or(0);
         let end = base[start..].find('/').map_or(base.len(), |at| start + at);
         let (hosts, ports): (Vec<_>, Vec<_>) = base[start..end]
             .split(',')
-            .map(|server| server.rsplit_once(':').filter(|_| !server.ends_with(']')).unwrap_or((server, "")))
-            .map(|(host, port)| (percent_decode_str(host.trim_matches(['[', ']'])).decode_utf8_lossy(), port))
+            .map(|server| {
+                server
+                    .rsplit_once(':')
+                    .filter(|_| !server.ends_with(']'))
+                    .unwrap_or((server, ""))
+            })
+            .map(|(host, port)| {
+                (
+                    percent_decode_str(host.trim_matches(['[', ']'])).decode_utf8_lossy(),
+                    port,
+                )
+            })
             .unzip();
-        let hosts = if self.hosts.is_empty() { hosts.join(",") } else { self.hosts.join(",") };
+        let hosts = if self.hosts.is_empty() {
+            hosts.join(",")
+        } else {
+            self.hosts.join(",")
+        };
         for host in hosts.split(',').filter(|host| !host.is_empty()) {
             self.pass_on("host", "host", host)?;
         }
-        let ports = if self.ports.is_empty() { ports.join(",") } else { self.ports.join(",") };
+        let ports = if self.ports.is_empty() {
+            ports.join(",")
+        } else {
+            self.ports.join(",")
+        };
         self.pass_on("port", "port", &ports)?;
         Ok(format!("{}{}", &base[..start], &base[end..]))
     }
 
     fn pass_on(&mut self, name: &str, driver_name: &str, value: &str) -> Result<(), String> {
-        let pair = format!("{driver_name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC));
+        let pair = format!(
+            "{driver_name}={}",
+            utf8_percent_encode(value, NON_ALPHANUMERIC)
+        );
         if format!("postgres://?{pair}").parse::<Config>().is_err() {
             let is_name = name.len() <= 40
-                && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
+                && name
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
             let name = if is_name { name } else { "(name not shown)" };
             return Err(format!(
                 "the parameter `{name}` is not supported, or has an unsupported value. Remove it from the URL"
@@ -206,7 +255,10 @@ fn password_in(lines: &str, config: &Config) -> Option<String> {
         Some(Host::Tcp(name)) => name,
         _ => "localhost",
     };
-    let (port, user) = (config.get_ports().first().unwrap_or(&5432).to_string(), config.get_user()?);
+    let (port, user) = (
+        config.get_ports().first().unwrap_or(&5432).to_string(),
+        config.get_user()?,
+    );
     let wanted = [host, &port, config.get_dbname().unwrap_or(user), user];
     lines.lines().find_map(|line| {
         let (mut fields, mut characters) = (vec![String::new()], line.chars());
@@ -217,7 +269,10 @@ fn password_in(lines: &str, config: &Config) -> Option<String> {
                 _ => fields.last_mut()?.push(character),
             }
         }
-        let matches = fields.iter().zip(wanted).all(|(field, wanted)| field == "*" || field == wanted);
+        let matches = fields
+            .iter()
+            .zip(wanted)
+            .all(|(field, wanted)| field == "*" || field == wanted);
         fields.into_iter().nth(4).filter(|_| matches)
     })
 }
@@ -234,18 +289,36 @@ mod tests {
             (Some(&b"a?b/c"[..]), Some("x y"))
         );
         let (config, _) = read("postgres://db/app?user=me@server&sslrootcert=").unwrap();
-        assert_eq!((config.get_user(), config.get_dbname()), (Some("me@server"), Some("app")));
+        assert_eq!(
+            (config.get_user(), config.get_dbname()),
+            (Some("me@server"), Some("app"))
+        );
     }
 
     #[test]
     fn a_host_or_port_among_the_parameters_replaces_the_one_before_the_path() {
         for (url, same) in [
-            ("postgres://me@db/app?port=6543", "postgres://me@db:6543/app"),
-            ("postgres://me:a/b@db:6543/app?host=other", "postgres://me:a/b@other:6543/app"),
+            (
+                "postgres://me@db/app?port=6543",
+                "postgres://me@db:6543/app",
+            ),
+            (
+                "postgres://me:a/b@db:6543/app?host=other",
+                "postgres://me:a/b@other:6543/app",
+            ),
             ("postgres://[::1]/app?port=1", "postgres://[::1]:1/app"),
-            ("postgres:///app?host=a,b&port=1,2", "postgres://a:1,b:2/app"),
-            ("postgres:///app?host=a&port=1&host=b&port=2", "postgres://a:1,b:2/app"),
-            ("postgres://me@/app?host=/run/pg", "postgres://me@%2Frun%2Fpg/app"),
+            (
+                "postgres:///app?host=a,b&port=1,2",
+                "postgres://a:1,b:2/app",
+            ),
+            (
+                "postgres:///app?host=a&port=1&host=b&port=2",
+                "postgres://a:1,b:2/app",
+            ),
+            (
+                "postgres://me@/app?host=/run/pg",
+                "postgres://me@%2Frun%2Fpg/app",
+            ),
         ] {
             assert_eq!(read(url).unwrap().0, read(same).unwrap().0, "{url}");
         }
@@ -253,9 +326,21 @@ mod tests {
 
     #[test]
     fn a_parameter_that_cannot_be_honoured_is_named_without_its_value() {
-        for name in ["schema", "pgbouncer", "connection_limit", "gssencmode", "sslmode", "connect_timeout"] {
-            let problem = read(&format!("postgres://db/app?{name}=hunter2")).err().unwrap();
-            assert!(problem.contains(name) && !problem.contains("hunter2"), "{problem}");
+        for name in [
+            "schema",
+            "pgbouncer",
+            "connection_limit",
+            "gssencmode",
+            "sslmode",
+            "connect_timeout",
+        ] {
+            let problem = read(&format!("postgres://db/app?{name}=hunter2"))
+                .err()
+                .unwrap();
+            assert!(
+                problem.contains(name) && !problem.contains("hunter2"),
+                "{problem}"
+            );
         }
     }
 
@@ -264,7 +349,10 @@ mod tests {
         let query = "hostaddr=10.0.0.1&tcp_user_timeout=1500&sslnegotiation=direct&sslsni=0&sslcertmode=disable&sslcert=none";
         let (config, tls) = read(&format!("postgres:///app?{query}")).unwrap();
         assert_eq!(config.get_hosts(), [Host::Tcp("10.0.0.1".into())]);
-        assert_eq!(config.get_tcp_user_timeout(), Some(&Duration::from_millis(1_500)));
+        assert_eq!(
+            config.get_tcp_user_timeout(),
+            Some(&Duration::from_millis(1_500))
+        );
         let tls = tls.client_config().unwrap();
         assert_eq!(tls.alpn_protocols, [b"postgresql".to_vec()]);
         assert!(!tls.enable_sni);

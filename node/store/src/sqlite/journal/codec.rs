@@ -8,7 +8,9 @@ use std::collections::HashMap;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::streams::chunk::Chunk;
 
-use crate::logs::codec::{Damaged, Unchecked, checksum, read_number, take, write_chunks, write_number};
+use crate::logs::codec::{
+    Damaged, Unchecked, checksum, read_number, take, write_chunks, write_number,
+};
 
 /// First byte of every row.
 const VERSION: u8 = 2;
@@ -53,7 +55,9 @@ pub fn decode(row: &[u8]) -> Result<Vec<Record>, Damaged> {
 
 fn read_record(rest: &mut &[u8], version: u8) -> Result<Record, Damaged> {
     let start = *rest;
-    let id = take(rest, ID_BYTES as u64)?.try_into().map_err(|_| Damaged)?;
+    let id = take(rest, ID_BYTES as u64)?
+        .try_into()
+        .map_err(|_| Damaged)?;
     let (epoch, first_seq) = (read_number(rest)?, read_number(rest)?);
     let chunks = Unchecked::read(rest)?;
     let checked = &start[..start.len() - rest.len()];
@@ -64,7 +68,11 @@ fn read_record(rest: &mut &[u8], version: u8) -> Result<Record, Damaged> {
     } else {
         return Err(Damaged);
     };
-    Ok(Record { task: TaskId::from_bytes(id), epoch, chunks })
+    Ok(Record {
+        task: TaskId::from_bytes(id),
+        epoch,
+        chunks,
+    })
 }
 
 /// The streams whose records are looked for in a damaged row, by either half of their ids, since the other may be damaged.
@@ -87,15 +95,25 @@ impl OpenStreams {
             let id = task.as_bytes();
             bytes.starts_with(&id[HALF_BYTES..]) || differs_by_a_byte_at_most(id, bytes)
         };
-        self.0.get(bytes.get(..HALF_BYTES)?)?.iter().copied().find(is_named)
+        self.0
+            .get(bytes.get(..HALF_BYTES)?)?
+            .iter()
+            .copied()
+            .find(is_named)
     }
 }
 
 /// Whether `bytes` begin with `id`, of which one byte may be changed or cut.
 fn differs_by_a_byte_at_most(id: &[u8], bytes: &[u8]) -> bool {
-    let same = id.iter().zip(bytes).take_while(|(one, other)| one == other).count();
+    let same = id
+        .iter()
+        .zip(bytes)
+        .take_while(|(one, other)| one == other)
+        .count();
     let after = id.get(same + 1..).unwrap_or_default();
-    [same, same + 1].into_iter().any(|at| bytes.get(at..).is_some_and(|rest| rest.starts_with(after)))
+    [same, same + 1]
+        .into_iter()
+        .any(|at| bytes.get(at..).is_some_and(|rest| rest.starts_with(after)))
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -111,7 +129,9 @@ pub enum Salvaged {
 /// What a row that cannot be decoded still has of the `open` streams.
 pub fn salvage(row: &[u8], open: &OpenStreams) -> Vec<Salvaged> {
     let mut found = Vec::new();
-    let Some((&version, mut rest)) = row.split_first() else { return found };
+    let Some((&version, mut rest)) = row.split_first() else {
+        return found;
+    };
     while !rest.is_empty() {
         let Some(task) = open.find(rest) else {
             rest = &rest[1..];
@@ -125,7 +145,10 @@ pub fn salvage(row: &[u8], open: &OpenStreams) -> Vec<Salvaged> {
             }
             _ => {
                 let after_id = rest.strip_prefix(task.as_bytes());
-                found.push(Salvaged::Lost { task, last_seq: after_id.and_then(claimed_last_seq) });
+                found.push(Salvaged::Lost {
+                    task,
+                    last_seq: after_id.and_then(claimed_last_seq),
+                });
                 rest = after_id.unwrap_or(&rest[HALF_BYTES..]);
             }
         }
@@ -135,7 +158,10 @@ pub fn salvage(row: &[u8], open: &OpenStreams) -> Vec<Salvaged> {
 
 fn claimed_last_seq(mut after_id: &[u8]) -> Option<u64> {
     let _epoch = read_number(&mut after_id).ok()?;
-    let (first_seq, count) = (read_number(&mut after_id).ok()?, read_number(&mut after_id).ok()?);
+    let (first_seq, count) = (
+        read_number(&mut after_id).ok()?,
+        read_number(&mut after_id).ok()?,
+    );
     first_seq.checked_sub(1)?.checked_add(count.max(1))
 }
 
@@ -147,8 +173,16 @@ mod tests {
     use super::*;
 
     fn records() -> impl Strategy<Value = Vec<Record>> {
-        let chunk = (proptest::option::of("[a-zé]{0,200}"), "[ -!#-\\[\\]-~é]{0,300}");
-        let record = (any::<[u8; 16]>(), any::<u64>(), 0..u64::MAX - 10, prop::collection::vec(chunk, 0..5));
+        let chunk = (
+            proptest::option::of("[a-zé]{0,200}"),
+            "[ -!#-\\[\\]-~é]{0,300}",
+        );
+        let record = (
+            any::<[u8; 16]>(),
+            any::<u64>(),
+            0..u64::MAX - 10,
+            prop::collection::vec(chunk, 0..5),
+        );
         let record = record.prop_map(|(id, epoch, first_seq, chunks)| Record {
             task: TaskId::from_bytes(id),
             epoch,
@@ -168,7 +202,13 @@ mod tests {
         let mut row = Vec::new();
         for record in records {
             let first_seq = record.chunks.first().map_or(1, |chunk| chunk.seq);
-            encode(&mut row, record.task, record.epoch, first_seq, &record.chunks);
+            encode(
+                &mut row,
+                record.task,
+                record.epoch,
+                first_seq,
+                &record.chunks,
+            );
         }
         row
     }
@@ -196,7 +236,11 @@ mod tests {
 
     /// Of a task of the same millisecond as all others.
     fn token(task: u8, text: &str) -> Record {
-        let chunks = vec![Chunk { seq: 3, body: Json::of(text), idempotency_key: None }];
+        let chunks = vec![Chunk {
+            seq: 3,
+            body: Json::of(text),
+            idempotency_key: None,
+        }];
         Record {
             task: TaskId::from_bytes(std::array::from_fn(|at| {
                 at as u8 + if at < HALF_BYTES { 200 } else { task }
@@ -209,7 +253,10 @@ mod tests {
     #[test]
     fn whichever_byte_is_cut_or_changed_only_its_own_stream_loses_a_record() {
         let records = [token(20, "one"), token(60, "two"), token(100, "three")];
-        let (row, open) = (row_of(&records), OpenStreams::of(records.iter().map(|record| record.task)));
+        let (row, open) = (
+            row_of(&records),
+            OpenStreams::of(records.iter().map(|record| record.task)),
+        );
         for (at, mask) in (1..row.len()).flat_map(|at| [0, 1, 0x80].map(|mask| (at, mask))) {
             let mut damaged = row.clone();
             if mask == 0 {
@@ -219,7 +266,8 @@ mod tests {
             }
             assert_eq!(decode(&damaged), Err(Damaged), "{at} {mask}");
             let found = salvage(&damaged, &open);
-            let is_intact = |record: &&Record| found.contains(&Salvaged::Intact(Record::clone(record)));
+            let is_intact =
+                |record: &&Record| found.contains(&Salvaged::Intact(Record::clone(record)));
             let hit: Vec<&Record> = records.iter().filter(|record| !is_intact(record)).collect();
             let lost = found.iter().filter_map(|one| match one {
                 Salvaged::Lost { task, .. } => Some(*task),
@@ -244,9 +292,21 @@ mod tests {
         // A letter of the first text.
         row.remove(23);
         assert_eq!(decode(&row), Err(Damaged));
-        let found = salvage(&row, &OpenStreams::of(records.iter().map(|record| record.task)));
+        let found = salvage(
+            &row,
+            &OpenStreams::of(records.iter().map(|record| record.task)),
+        );
         let [first, second] = records;
-        assert_eq!(found, [Salvaged::Lost { task: first.task, last_seq: Some(3) }, Salvaged::Intact(second)]);
+        assert_eq!(
+            found,
+            [
+                Salvaged::Lost {
+                    task: first.task,
+                    last_seq: Some(3)
+                },
+                Salvaged::Intact(second)
+            ]
+        );
     }
 
     #[test]

@@ -25,7 +25,12 @@ pub struct Tail {
 impl Tail {
     #[must_use]
     pub fn behind(head: Head) -> Self {
-        Self { head, chunks: VecDeque::new(), keys: HashMap::new(), bytes: 0 }
+        Self {
+            head,
+            chunks: VecDeque::new(),
+            keys: HashMap::new(),
+            bytes: 0,
+        }
     }
 
     #[must_use]
@@ -122,7 +127,9 @@ impl Memtable {
     /// Removes a task's chunks up to `seq`, which are now in the table, and its tail if that is then empty. The caller
     /// frees `taken` outside the lock.
     pub fn take_upto(&mut self, task: TaskId, seq: u64, taken: &mut Vec<Chunk>) {
-        let Some(tail) = self.tails.get_mut(&task) else { return };
+        let Some(tail) = self.tails.get_mut(&task) else {
+            return;
+        };
         let before = tail.bytes;
         tail.take_upto(seq, taken);
         self.bytes -= before - tail.bytes;
@@ -136,16 +143,25 @@ impl Memtable {
     pub fn newest(&self, task: TaskId, chunks_max: usize) -> Option<(u64, Vec<Chunk>)> {
         let tail = self.tails.get(&task)?;
         let skipped = tail.chunks.len().saturating_sub(chunks_max);
-        Some((tail.head.last_seq, tail.chunks.range(skipped..).cloned().collect()))
+        Some((
+            tail.head.last_seq,
+            tail.chunks.range(skipped..).cloned().collect(),
+        ))
     }
 
     /// Chunks with `after < seq <= upto`, at most about `bytes_max` of them but at least one if there is one.
     #[must_use]
     pub fn read(&self, task: TaskId, after: u64, upto: u64, bytes_max: usize) -> Vec<Chunk> {
-        let Some(chunks) = self.tails.get(&task).map(|tail| &tail.chunks) else { return Vec::new() };
+        let Some(chunks) = self.tails.get(&task).map(|tail| &tail.chunks) else {
+            return Vec::new();
+        };
         let begin = chunks.partition_point(|chunk| chunk.seq <= after);
         let mut found = Vec::new();
-        extend_within(&mut found, chunks.range(begin..).take_while(|chunk| chunk.seq <= upto), bytes_max);
+        extend_within(
+            &mut found,
+            chunks.range(begin..).take_while(|chunk| chunk.seq <= upto),
+            bytes_max,
+        );
         found
     }
 }
@@ -154,7 +170,10 @@ impl Memtable {
 /// chunk.
 #[must_use]
 pub fn joined(mut stored: Vec<Chunk>, fresh: &[Chunk], bytes_max: usize) -> Vec<Chunk> {
-    let (last, next) = (stored.last().map(|chunk| chunk.seq), fresh.first().map(|chunk| chunk.seq));
+    let (last, next) = (
+        stored.last().map(|chunk| chunk.seq),
+        fresh.first().map(|chunk| chunk.seq),
+    );
     // A gap means that the table read already used up the byte budget.
     if last.is_none_or(|last| next == Some(last + 1)) {
         extend_within(&mut stored, fresh.iter(), bytes_max);
@@ -165,8 +184,17 @@ pub fn joined(mut stored: Vec<Chunk>, fresh: &[Chunk], bytes_max: usize) -> Vec<
 /// The newest chunks of the table and memtable that fit the limits, oldest first. A concurrent compaction may have put
 /// a chunk in both, or moved the table ahead of `fresh`.
 #[must_use]
-pub fn newest(stored: Vec<Chunk>, fresh: Vec<Chunk>, chunks_max: usize, bytes_max: usize) -> Vec<Chunk> {
-    let all: BTreeMap<u64, Chunk> = stored.into_iter().chain(fresh).map(|chunk| (chunk.seq, chunk)).collect();
+pub fn newest(
+    stored: Vec<Chunk>,
+    fresh: Vec<Chunk>,
+    chunks_max: usize,
+    bytes_max: usize,
+) -> Vec<Chunk> {
+    let all: BTreeMap<u64, Chunk> = stored
+        .into_iter()
+        .chain(fresh)
+        .map(|chunk| (chunk.seq, chunk))
+        .collect();
     let mut found: Vec<Chunk> = Vec::new();
     let mut bytes = 0;
     for chunk in all.into_values().rev().take(chunks_max) {
@@ -180,7 +208,11 @@ pub fn newest(stored: Vec<Chunk>, fresh: Vec<Chunk>, chunks_max: usize, bytes_ma
     found
 }
 
-fn extend_within<'a>(found: &mut Vec<Chunk>, more: impl Iterator<Item = &'a Chunk>, bytes_max: usize) {
+fn extend_within<'a>(
+    found: &mut Vec<Chunk>,
+    more: impl Iterator<Item = &'a Chunk>,
+    bytes_max: usize,
+) {
     let mut bytes: usize = found.iter().map(Chunk::weight).sum();
     for chunk in more {
         bytes += chunk.weight();

@@ -126,7 +126,12 @@ impl Journal {
     pub fn reload(&mut self, c: &Connection) -> StoreResult<()> {
         self.staged = Staged::default();
         self.compaction = None;
-        let Replay { memtable, rows, bytes, damage } = replay(c)?;
+        let Replay {
+            memtable,
+            rows,
+            bytes,
+            damage,
+        } = replay(c)?;
         damage.into_iter().for_each(Damage::report);
         let rows = rows.unwrap_or(1..1);
         self.first_row = rows.start;
@@ -141,10 +146,16 @@ impl Journal {
     /// # Errors
     /// The append is refused, and has changed nothing.
     pub fn append(&mut self, database: &Embedded, append: Append) -> StoreResult<()> {
-        let Some(first) = append.chunks.first() else { return Ok(()) };
+        let Some(first) = append.chunks.first() else {
+            return Ok(());
+        };
         let c = &*database.lock();
         let head = self.head(c, append.task)?;
-        let unwritten = Head { epoch: append.epoch, last_seq: 0, closed: false };
+        let unwritten = Head {
+            epoch: append.epoch,
+            last_seq: 0,
+            closed: false,
+        };
         let behind = head.unwrap_or(unwritten);
         if append.epoch < behind.epoch || !behind.admits(&append) {
             return Err(StoreError::Fenced);
@@ -167,12 +178,19 @@ impl Journal {
             ready(checkpoints::save_appended(&sql, &[&append]))?;
         }
         if append.weight() < DIRECT_BYTES {
-            codec::encode(&mut self.staged.row, append.task, append.epoch, first.seq, &append.chunks);
+            codec::encode(
+                &mut self.staged.row,
+                append.task,
+                append.epoch,
+                first.seq,
+                &append.chunks,
+            );
         } else {
             self.staged.large.insert(append.task);
         }
         let tail = self.staged.tails.entry(append.task);
-        tail.or_insert_with(|| Tail::behind(behind)).extend(append.epoch, append.chunks);
+        tail.or_insert_with(|| Tail::behind(behind))
+            .extend(append.epoch, append.chunks);
         Ok(())
     }
 
@@ -192,11 +210,19 @@ impl Journal {
     /// Rejects duplicate idempotency keys: a duplicate means that another writer has taken over the stream.
     fn check_keys(&self, database: &Embedded, append: &Append) -> StoreResult<()> {
         let mut keys = HashSet::new();
-        for key in append.chunks.iter().filter_map(|chunk| chunk.idempotency_key.as_ref()) {
+        for key in append
+            .chunks
+            .iter()
+            .filter_map(|chunk| chunk.idempotency_key.as_ref())
+        {
             let in_memory = |tail: &Tail| tail.seq_of_key(key).is_some();
             if !keys.insert(key)
                 || self.staged.tails.get(&append.task).is_some_and(in_memory)
-                || self.memtable.lock().tail(append.task).is_some_and(in_memory)
+                || self
+                    .memtable
+                    .lock()
+                    .tail(append.task)
+                    .is_some_and(in_memory)
             {
                 return Err(StoreError::Fenced);
             }
@@ -213,7 +239,11 @@ impl Journal {
             return Ok(());
         }
         let keys: Vec<&str> = keys.into_iter().map(|key| key.as_str()).collect();
-        if streams::has_any_key(database, append.task, &keys)? { Err(StoreError::Fenced) } else { Ok(()) }
+        if streams::has_any_key(database, append.task, &keys)? {
+            Err(StoreError::Fenced)
+        } else {
+            Ok(())
+        }
     }
 
     /// Moves all of a task's chunks to the table, including staged ones. An error fails the transaction.
@@ -260,7 +290,11 @@ impl Journal {
         tasks.sort_unstable_by(|a, b| b.cmp(a));
         self.bytes_since_compaction = 0;
         let drop_rows = DROP_ROWS.max(rows / DROP_TRANSACTIONS_MAX);
-        self.compaction = Some(Compaction { tasks, rows_end: self.next_row, drop_rows });
+        self.compaction = Some(Compaction {
+            tasks,
+            rows_end: self.next_row,
+            drop_rows,
+        });
     }
 
     /// The ids of its rows.
@@ -277,9 +311,13 @@ impl Journal {
     /// Moves the next slice of a running compaction: twice `appended_bytes`, and at least `SLICE_BYTES_MIN`. An error
     /// fails the transaction.
     pub fn compact(&mut self, database: &Embedded, appended_bytes: usize) -> StoreResult<()> {
-        let Some(compaction) = &mut self.compaction else { return Ok(()) };
+        let Some(compaction) = &mut self.compaction else {
+            return Ok(());
+        };
         if compaction.tasks.is_empty() {
-            let end = compaction.rows_end.min(self.first_row + compaction.drop_rows);
+            let end = compaction
+                .rows_end
+                .min(self.first_row + compaction.drop_rows);
             database
                 .lock()
                 .prepare_cached("DELETE FROM chunk_journal WHERE id < ?1")
@@ -292,7 +330,11 @@ impl Journal {
             }
             return Ok(());
         }
-        let slice = slice_of(compaction, &self.memtable.lock(), SLICE_BYTES_MIN.max(appended_bytes * 2));
+        let slice = slice_of(
+            compaction,
+            &self.memtable.lock(),
+            SLICE_BYTES_MIN.max(appended_bytes * 2),
+        );
         for (task, head, chunks) in slice {
             streams::store_chunks(database, task, head, &chunks)?;
             self.staged.compacted.push((task, head.last_seq));
@@ -311,7 +353,9 @@ impl Journal {
         }
         // SQLite rolls back by itself on some errors; the row would then be committed alone.
         if c.is_autocommit() {
-            return Err(StoreError::Unavailable("the transaction ended unexpectedly".into()));
+            return Err(StoreError::Unavailable(
+                "the transaction ended unexpectedly".into(),
+            ));
         }
         c.prepare_cached("INSERT INTO chunk_journal (id, data) VALUES (?1, ?2)")
             .and_then(|mut s| s.execute(params![self.next_row, self.staged.row]))
@@ -343,13 +387,28 @@ impl Journal {
 }
 
 /// One-time row changes for the first append of a stream or task.
-fn begin(database: &Embedded, append: &Append, is_first: bool, begin_tasks: BeginTasks) -> StoreResult<()> {
+fn begin(
+    database: &Embedded,
+    append: &Append,
+    is_first: bool,
+    begin_tasks: BeginTasks,
+) -> StoreResult<()> {
     let c = &*database.lock();
     execute(c, "SAVEPOINT beginning")?;
-    let mut begun = if is_first { streams::begin(c, append.task, append.epoch) } else { Ok(()) };
+    let mut begun = if is_first {
+        streams::begin(c, append.task, append.epoch)
+    } else {
+        Ok(())
+    };
     if begun.is_ok() && append.begins_task {
-        begun = ready(begin_tasks(&Sql::Sqlite(database), &[(append.task, append.now)])).and_then(|wrong| {
-            wrong.get(&append.task).map_or(Ok(()), |status| Err(StoreError::WrongStatus(*status)))
+        begun = ready(begin_tasks(
+            &Sql::Sqlite(database),
+            &[(append.task, append.now)],
+        ))
+        .and_then(|wrong| {
+            wrong
+                .get(&append.task)
+                .map_or(Ok(()), |status| Err(StoreError::WrongStatus(*status)))
         });
     }
     if begun.is_err() {
@@ -371,7 +430,9 @@ fn slice_of(
         && let Some(task) = compaction.tasks.pop()
     {
         // The task may have been settled since the compaction began.
-        let Some(tail) = memtable.tail(task) else { continue };
+        let Some(tail) = memtable.tail(task) else {
+            continue;
+        };
         let mut chunks = Vec::new();
         for chunk in tail.chunks() {
             if bytes >= bytes_min {
@@ -382,7 +443,14 @@ fn slice_of(
             chunks.push(chunk.clone());
         }
         let last_seq = chunks.last().map_or(0, |chunk| chunk.seq);
-        slice.push((task, Head { last_seq, ..tail.head() }, chunks));
+        slice.push((
+            task,
+            Head {
+                last_seq,
+                ..tail.head()
+            },
+            chunks,
+        ));
     }
     slice
 }

@@ -44,13 +44,25 @@ struct Stream {
 
 impl Stream {
     fn behind(head: Head) -> Self {
-        Self { stored_seq: head.last_seq, tail: Tail::behind(head), lost_upto: 0, is_damaged: false }
+        Self {
+            stored_seq: head.last_seq,
+            tail: Tail::behind(head),
+            lost_upto: 0,
+            is_damaged: false,
+        }
     }
 
-    fn add(&mut self, Record { epoch, mut chunks, .. }: Record) {
+    fn add(
+        &mut self,
+        Record {
+            epoch, mut chunks, ..
+        }: Record,
+    ) {
         self.lost_upto = 0;
         chunks.retain(|chunk| chunk.seq > self.stored_seq);
-        let Some(first_seq) = chunks.first().map(|first| first.seq) else { return };
+        let Some(first_seq) = chunks.first().map(|first| first.seq) else {
+            return;
+        };
         let head = self.tail.head();
         if head.closed {
             self.is_damaged = true;
@@ -64,16 +76,20 @@ impl Stream {
 
     fn add_damaged(&mut self, claimed_seq: Option<u64>) {
         let last_seq = self.tail.head().last_seq.max(self.lost_upto);
-        let is_in_table = last_seq == self.stored_seq && claimed_seq.is_some_and(|seq| seq <= last_seq);
+        let is_in_table =
+            last_seq == self.stored_seq && claimed_seq.is_some_and(|seq| seq <= last_seq);
         if !is_in_table {
-            self.lost_upto = claimed_seq.unwrap_or(0).clamp(last_seq + 1, last_seq + LOST_MAX);
+            self.lost_upto = claimed_seq
+                .unwrap_or(0)
+                .clamp(last_seq + 1, last_seq + LOST_MAX);
         }
     }
 
     fn lose_upto(&mut self, seq: u64) {
         let head = self.tail.head();
         self.is_damaged |= seq > head.last_seq;
-        self.tail.extend(head.epoch, (head.last_seq + 1..=seq).map(Chunk::lost));
+        self.tail
+            .extend(head.epoch, (head.last_seq + 1..=seq).map(Chunk::lost));
     }
 }
 
@@ -90,7 +106,11 @@ impl Streams {
                 Some(head) => Some(Stream::behind(head)),
                 None if streams::is_deleted(c, task)? => None,
                 // Without its row, the stream can take no chunk.
-                None => Some(Stream::behind(Head { epoch: 0, last_seq: 0, closed: true })),
+                None => Some(Stream::behind(Head {
+                    epoch: 0,
+                    last_seq: 0,
+                    closed: true,
+                })),
             }),
         };
         match (stream, found) {
@@ -104,7 +124,9 @@ impl Streams {
 
 fn open_streams(c: &Connection) -> rusqlite::Result<OpenStreams> {
     let mut statement = c.prepare("SELECT task FROM streams WHERE closed = 0")?;
-    let ids: Vec<[u8; 16]> = statement.query_map([], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
+    let ids: Vec<[u8; 16]> = statement
+        .query_map([], |row| row.get(0))?
+        .collect::<rusqlite::Result<_>>()?;
     Ok(OpenStreams::of(ids.into_iter().map(TaskId::from_bytes)))
 }
 
@@ -114,18 +136,25 @@ pub fn replay(c: &Connection) -> StoreResult<Replay> {
     let mut streams = Streams::default();
     // Read at the first damaged row.
     let mut open: Option<OpenStreams> = None;
-    let mut statement =
-        c.prepare_cached("SELECT id, data FROM chunk_journal ORDER BY id").map_err(sql_error)?;
+    let mut statement = c
+        .prepare_cached("SELECT id, data FROM chunk_journal ORDER BY id")
+        .map_err(sql_error)?;
     let mut rows = statement.query([]).map_err(sql_error)?;
     while let Some(row) = rows.next().map_err(sql_error)? {
         let id: i64 = row.get(0).map_err(sql_error)?;
         replay.rows.get_or_insert(id..id + 1).end = id + 1;
-        let data = row.get_ref(1).map_err(sql_error)?.as_bytes().unwrap_or_default();
+        let data = row
+            .get_ref(1)
+            .map_err(sql_error)?
+            .as_bytes()
+            .unwrap_or_default();
         replay.bytes += data.len();
         let found = match (codec::decode(data), &mut open) {
             (Ok(records), _) => records.into_iter().map(Salvaged::Intact).collect(),
             (Err(_), Some(open)) => codec::salvage(data, open),
-            (Err(_), unread) => codec::salvage(data, unread.insert(open_streams(c).map_err(sql_error)?)),
+            (Err(_), unread) => {
+                codec::salvage(data, unread.insert(open_streams(c).map_err(sql_error)?))
+            }
         };
         for one in found {
             streams.add(c, one)?;

@@ -22,7 +22,11 @@ fn task(number: u8) -> TaskId {
 
 fn chunk(seq: u64, key: Option<String>, letters: usize) -> Chunk {
     let body = Json::of(&format!("{seq} {}", "x".repeat(letters)));
-    Chunk { seq, body, idempotency_key: key.map(Into::into) }
+    Chunk {
+        seq,
+        body,
+        idempotency_key: key.map(Into::into),
+    }
 }
 
 fn appended(task: TaskId, epoch: u64, chunks: Vec<Chunk>) -> Append {
@@ -65,7 +69,14 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let letters = prop_oneof![8 => Just(10_usize), 2 => Just(3_000_usize), 1 => Just(DIRECT_BYTES)];
     let skip = prop_oneof![9 => Just(0_u64), 1 => Just(1_u64)];
-    let append = (0..4_u8, 0..4_u64, skip, 1..3_u64, proptest::option::of(0..40_u8), letters);
+    let append = (
+        0..4_u8,
+        0..4_u64,
+        skip,
+        1..3_u64,
+        proptest::option::of(0..40_u8),
+        letters,
+    );
     prop_oneof![
         6 => append.prop_map(|(task, count, skip, epoch, key, letters)| {
             Step::Append { task, count, skip, epoch, key, letters }
@@ -93,12 +104,19 @@ fn model_append(model: &mut Model, number: u8, append: &Append) -> StoreResult<(
         return Ok(());
     }
     let mut log = model.get(&number).cloned().unwrap_or_default();
-    let mut keys: HashSet<_> = log.chunks.iter().filter_map(|chunk| chunk.idempotency_key.clone()).collect();
+    let mut keys: HashSet<_> = log
+        .chunks
+        .iter()
+        .filter_map(|chunk| chunk.idempotency_key.clone())
+        .collect();
     if log.closed || append.epoch < log.epoch {
         return Err(StoreError::Fenced);
     }
     for chunk in &append.chunks {
-        let is_new = chunk.idempotency_key.clone().is_none_or(|key| keys.insert(key));
+        let is_new = chunk
+            .idempotency_key
+            .clone()
+            .is_none_or(|key| keys.insert(key));
         if !is_new || chunk.seq != log.chunks.len() as u64 + 1 {
             return Err(StoreError::Fenced);
         }
@@ -118,16 +136,24 @@ impl Subject {
     fn new(bytes_max: usize) -> Self {
         let connection = template::in_memory();
         // Tasks without their agents' rows.
-        connection.lock().pragma_update(None, "foreign_keys", false).unwrap();
+        connection
+            .lock()
+            .pragma_update(None, "foreign_keys", false)
+            .unwrap();
         let journal = Journal::load(&connection.lock(), bytes_max, begin_streaming).unwrap();
         connection.lock().execute_batch("BEGIN").unwrap();
-        Self { connection, journal }
+        Self {
+            connection,
+            journal,
+        }
     }
 
     fn append(&mut self, append: Append) -> StoreResult<()> {
         let task = "INSERT OR IGNORE INTO tasks (id, status, client, provider, capability, input, created_at, updated_at)
             VALUES (?1, 'in_progress', ?1, ?1, '', '', 0, 0)";
-        self.connection.execute(task, &values![append.task]).unwrap();
+        self.connection
+            .execute(task, &values![append.task])
+            .unwrap();
         self.journal.append(&self.connection, append)
     }
 
@@ -138,13 +164,16 @@ impl Subject {
         self.journal.committed();
         self.journal.begin_compaction(false);
         self.connection.lock().execute_batch("BEGIN").unwrap();
-        self.journal.compact(&self.connection, appended_bytes).unwrap();
+        self.journal
+            .compact(&self.connection, appended_bytes)
+            .unwrap();
     }
 
     fn crash(&mut self, bytes_max: usize, anew: bool) {
         self.connection.lock().execute_batch("ROLLBACK").unwrap();
         if anew {
-            self.journal = Journal::load(&self.connection.lock(), bytes_max, begin_streaming).unwrap();
+            self.journal =
+                Journal::load(&self.connection.lock(), bytes_max, begin_streaming).unwrap();
         } else {
             self.journal.reload(&self.connection.lock()).unwrap();
         }
@@ -153,22 +182,39 @@ impl Subject {
 
     /// As readers do, who see committed rows only: right after a commit.
     fn read(&self, number: u8, after: u64, upto: u64, bytes_max: usize) -> Vec<Chunk> {
-        let fresh = self.journal.memtable.lock().read(task(number), after, upto, bytes_max);
+        let fresh = self
+            .journal
+            .memtable
+            .lock()
+            .read(task(number), after, upto, bytes_max);
         let before = fresh.first().map_or(upto, |first| first.seq - 1);
-        joined(self.stored(number, (after, before), bytes_max), &fresh, bytes_max)
+        joined(
+            self.stored(number, (after, before), bytes_max),
+            &fresh,
+            bytes_max,
+        )
     }
 
     /// Chunks of the table.
     fn stored(&self, number: u8, range: (u64, u64), bytes_max: usize) -> Vec<Chunk> {
         let connection = Sql::Sqlite(&self.connection);
-        ready(crate::logs::reading::read_chunks(&connection, task(number), range.0, range.1, bytes_max))
-            .unwrap()
+        ready(crate::logs::reading::read_chunks(
+            &connection,
+            task(number),
+            range.0,
+            range.1,
+            bytes_max,
+        ))
+        .unwrap()
     }
 
     /// Bytes of the memtable, counted anew.
     fn bytes(&self) -> usize {
         let memtable = self.journal.memtable.lock();
-        let tails = memtable.tasks().into_iter().filter_map(|task| memtable.tail(task));
+        let tails = memtable
+            .tasks()
+            .into_iter()
+            .filter_map(|task| memtable.tail(task));
         tails.flat_map(Tail::chunks).map(Chunk::weight).sum()
     }
 }
@@ -275,12 +321,18 @@ proptest! {
 fn rows_are_dropped_in_parts_once_all_of_them_is_moved() {
     let mut subject = Subject::new(usize::MAX);
     for seq in 1..=200 {
-        subject.append(appended(task(1), 1, vec![chunk(seq, None, 10)])).unwrap();
+        subject
+            .append(appended(task(1), 1, vec![chunk(seq, None, 10)]))
+            .unwrap();
         subject.commit(0);
     }
     let rows = |subject: &Subject| -> i64 {
         let count = "SELECT count(*) FROM chunk_journal";
-        subject.connection.lock().query_row(count, [], |row| row.get(0)).unwrap()
+        subject
+            .connection
+            .lock()
+            .query_row(count, [], |row| row.get(0))
+            .unwrap()
     };
     assert_eq!(rows(&subject), 200);
     subject.journal.begin_compaction(true);
@@ -295,10 +347,15 @@ fn rows_are_dropped_in_parts_once_all_of_them_is_moved() {
 #[test]
 fn a_transaction_that_ended_by_itself_leaves_no_row() {
     let mut subject = Subject::new(usize::MAX);
-    subject.append(appended(task(1), 1, vec![chunk(1, None, 10)])).unwrap();
+    subject
+        .append(appended(task(1), 1, vec![chunk(1, None, 10)]))
+        .unwrap();
     // As SQLite does when it cannot go on.
     subject.connection.lock().execute_batch("ROLLBACK").unwrap();
-    assert!(matches!(subject.journal.write(&subject.connection), Err(StoreError::Unavailable(_))));
+    assert!(matches!(
+        subject.journal.write(&subject.connection),
+        Err(StoreError::Unavailable(_))
+    ));
     let rows: i64 = subject
         .connection
         .lock()
@@ -313,13 +370,22 @@ fn rows_of_tasks_that_ended_are_dropped_too() {
     let mut subject = Subject::new(2_000);
     let mut most = 0;
     for number in 1..=200 {
-        subject.append(appended(task(number), 1, vec![chunk(1, None, 100)])).unwrap();
+        subject
+            .append(appended(task(number), 1, vec![chunk(1, None, 100)]))
+            .unwrap();
         subject.commit(0);
         // Its task ends at once: the memtable never holds much.
-        subject.journal.settle(&subject.connection, task(number)).unwrap();
+        subject
+            .journal
+            .settle(&subject.connection, task(number))
+            .unwrap();
         subject.commit(0);
         let count = "SELECT count(*) FROM chunk_journal";
-        let rows: i64 = subject.connection.lock().query_row(count, [], |row| row.get(0)).unwrap();
+        let rows: i64 = subject
+            .connection
+            .lock()
+            .query_row(count, [], |row| row.get(0))
+            .unwrap();
         most = most.max(rows);
     }
     assert!(most < 80, "{most} rows");
@@ -330,8 +396,12 @@ fn a_journal_that_is_damaged_or_does_not_fit_costs_one_stream() {
     let mut subject = Subject::new(usize::MAX);
     let token = |seq| chunk(seq, None, 10);
     for seq in 1..=3 {
-        subject.append(appended(task(2), 1, vec![token(seq)])).unwrap();
-        subject.append(appended(task(1), 1, vec![token(seq)])).unwrap();
+        subject
+            .append(appended(task(2), 1, vec![token(seq)]))
+            .unwrap();
+        subject
+            .append(appended(task(1), 1, vec![token(seq)]))
+            .unwrap();
         subject.commit(0);
     }
     let cut = |id: u8| {
@@ -344,22 +414,44 @@ fn a_journal_that_is_damaged_or_does_not_fit_costs_one_stream() {
         (cut(3), vec![token(1), token(2), Chunk::lost(3)]),
         (cut(2), vec![token(1), Chunk::lost(2), token(3)]),
         (format!("DELETE FROM streams {of_first}"), Vec::new()),
-        (format!("UPDATE streams SET closed = 1 {of_first}"), Vec::new()),
+        (
+            format!("UPDATE streams SET closed = 1 {of_first}"),
+            Vec::new(),
+        ),
     ] {
         let c = subject.connection.lock();
-        c.execute_batch(&format!("SAVEPOINT damage; {damage}")).unwrap();
+        c.execute_batch(&format!("SAVEPOINT damage; {damage}"))
+            .unwrap();
         let found = replay(&c).unwrap();
-        assert_eq!(found.damage, [Damage::of("chunk_journal", task(1))], "{damage}");
-        assert_eq!(found.memtable.read(task(1), 0, 9, usize::MAX), left, "{damage}");
-        assert_eq!(found.memtable.read(task(2), 0, 9, usize::MAX), [1, 2, 3].map(token), "{damage}");
+        assert_eq!(
+            found.damage,
+            [Damage::of("chunk_journal", task(1))],
+            "{damage}"
+        );
+        assert_eq!(
+            found.memtable.read(task(1), 0, 9, usize::MAX),
+            left,
+            "{damage}"
+        );
+        assert_eq!(
+            found.memtable.read(task(2), 0, 9, usize::MAX),
+            [1, 2, 3].map(token),
+            "{damage}"
+        );
         c.execute_batch("ROLLBACK TO damage").unwrap();
     }
     // The damaged record's chunks are in the table already.
-    subject.journal.settle(&subject.connection, task(1)).unwrap();
+    subject
+        .journal
+        .settle(&subject.connection, task(1))
+        .unwrap();
     let c = subject.connection.lock();
     assert_eq!(replay(&c).unwrap().damage, []);
     c.execute_batch(&cut(3)).unwrap();
-    assert_eq!(replay(&c).unwrap().damage, [Damage::somewhere_in("chunk_journal")]);
+    assert_eq!(
+        replay(&c).unwrap().damage,
+        [Damage::somewhere_in("chunk_journal")]
+    );
 }
 
 #[test]
@@ -368,17 +460,27 @@ fn chunks_of_a_deleted_task_are_neither_restored_nor_taken() {
     let first = || appended(task(1), 1, vec![chunk(1, None, 10)]);
     subject.append(first()).unwrap();
     subject.commit(0);
-    subject.connection.lock().execute_batch("DELETE FROM streams; DELETE FROM tasks").unwrap();
+    subject
+        .connection
+        .lock()
+        .execute_batch("DELETE FROM streams; DELETE FROM tasks")
+        .unwrap();
     subject.journal.reload(&subject.connection.lock()).unwrap();
     assert_eq!(
-        (subject.bytes(), subject.journal.append(&subject.connection, first())),
+        (
+            subject.bytes(),
+            subject.journal.append(&subject.connection, first())
+        ),
         (0, Err(StoreError::Fenced))
     );
 }
 
 /// Limits under which a compaction is always under way.
 fn compacting() -> Limits {
-    Limits { store_journal_bytes_max: 0, ..Limits::default() }
+    Limits {
+        store_journal_bytes_max: 0,
+        ..Limits::default()
+    }
 }
 
 async fn stream_of(store: &SqlStore, number: u8) -> StoreResult<TaskId> {
@@ -389,7 +491,8 @@ async fn stream_of(store: &SqlStore, number: u8) -> StoreResult<TaskId> {
         let agents = "INSERT INTO agents (id, name, did, capabilities, pricing_model, base_price,
             protocol_versions, metadata, status, reputation, created_at, updated_at)
             VALUES (?1, 'a', ?2, '[]', 'fixed', 0, '[]', '{}', 'active', 0, 0, 0) ON CONFLICT DO NOTHING";
-        sql.execute(agents, &values![agent, format!("did:x:{number}")]).await?;
+        sql.execute(agents, &values![agent, format!("did:x:{number}")])
+            .await?;
         let task =
             "INSERT INTO tasks (id, status, client, provider, capability, input, created_at, updated_at)
             VALUES (?1, 'in_progress', ?2, ?2, 'c', '{}', 0, 0)";
@@ -400,7 +503,10 @@ async fn stream_of(store: &SqlStore, number: u8) -> StoreResult<TaskId> {
 }
 
 async fn bodies(store: &SqlStore, id: TaskId) -> Vec<Chunk> {
-    store.read_chunks(id, 0, u64::MAX >> 1, usize::MAX).await.unwrap()
+    store
+        .read_chunks(id, 0, u64::MAX >> 1, usize::MAX)
+        .await
+        .unwrap()
 }
 
 /// What a `kill -9` leaves is a copy of the files as they are.
@@ -427,12 +533,25 @@ async fn a_copy_of_the_files_has_what_was_acknowledged() {
         for (id, chunks) in expected {
             assert_eq!(chunks.len(), 40);
             assert_eq!(bodies(&copy, id).await, chunks);
-            assert_eq!(copy.seqs_of_keys(id, &["k7".into(), "k39".into()]).await.unwrap().len(), 2);
+            assert_eq!(
+                copy.seqs_of_keys(id, &["k7".into(), "k39".into()])
+                    .await
+                    .unwrap()
+                    .len(),
+                2
+            );
             let old = append(&copy, appended(id, 3, vec![chunk(41, None, 1)])).await;
             assert_eq!(old, Err(StoreError::Fenced), "the epoch is known");
-            let again = append(&copy, appended(id, 5, vec![chunk(41, Some("k40".into()), 1)])).await;
+            let again = append(
+                &copy,
+                appended(id, 5, vec![chunk(41, Some("k40".into()), 1)]),
+            )
+            .await;
             assert_eq!(again, Err(StoreError::Fenced), "the key is known");
-            assert_eq!(append(&copy, appended(id, 5, vec![chunk(41, None, 1)])).await, Ok(()));
+            assert_eq!(
+                append(&copy, appended(id, 5, vec![chunk(41, None, 1)])).await,
+                Ok(())
+            );
         }
         copy.close().await;
         store.close().await;
@@ -451,20 +570,39 @@ async fn a_reader_misses_nothing_while_chunks_are_moved() {
         tokio::spawn(async move {
             let (mut least, mut readings) = (0, 0_u64);
             while !ended.load(Ordering::Relaxed) {
-                let seqs: Vec<u64> = bodies(&store, id).await.iter().map(|chunk| chunk.seq).collect();
-                assert_eq!(seqs, (1..=seqs.len() as u64).collect::<Vec<_>>(), "a gap or a repeat");
+                let seqs: Vec<u64> = bodies(&store, id)
+                    .await
+                    .iter()
+                    .map(|chunk| chunk.seq)
+                    .collect();
+                assert_eq!(
+                    seqs,
+                    (1..=seqs.len() as u64).collect::<Vec<_>>(),
+                    "a gap or a repeat"
+                );
                 assert!(seqs.len() >= least, "{} chunks after {least}", seqs.len());
                 least = seqs.len();
                 let keys: Vec<_> = (1..=least).map(|seq| format!("k{seq}").into()).collect();
-                assert_eq!(store.seqs_of_keys(id, &keys).await.unwrap().len(), least, "a key is missing");
+                assert_eq!(
+                    store.seqs_of_keys(id, &keys).await.unwrap().len(),
+                    least,
+                    "a key is missing"
+                );
                 readings += 1;
             }
             readings
         })
     };
     for seq in 1..=400 {
-        append(&*store, appended(id, 1, vec![chunk(seq, Some(format!("k{seq}")), 10)])).await.unwrap();
-        append(&*store, appended(other, 1, vec![chunk(seq, None, 300)])).await.unwrap();
+        append(
+            &*store,
+            appended(id, 1, vec![chunk(seq, Some(format!("k{seq}")), 10)]),
+        )
+        .await
+        .unwrap();
+        append(&*store, appended(other, 1, vec![chunk(seq, None, 300)]))
+            .await
+            .unwrap();
     }
     ended.store(true, Ordering::Relaxed);
     assert!(reading.await.unwrap() > 3);
@@ -477,10 +615,18 @@ async fn a_transaction_that_fails_leaves_memory_as_the_disk_is() {
     let folder = tempfile::tempdir().unwrap();
     let store = SqlStore::embedded(folder.path(), &Limits::default()).unwrap();
     let id = stream_of(&store, 1).await.unwrap();
-    append(&store, appended(id, 1, vec![chunk(1, Some("k".into()), 10)])).await.unwrap();
+    append(
+        &store,
+        appended(id, 1, vec![chunk(1, Some("k".into()), 10)]),
+    )
+    .await
+    .unwrap();
     let pages = |count: i64| {
         store.write(transaction!(|sql| {
-            sql.one(&format!("PRAGMA max_page_count = {count}"), &[], |row| row.take::<i64>()).await
+            sql.one(&format!("PRAGMA max_page_count = {count}"), &[], |row| {
+                row.take::<i64>()
+            })
+            .await
         }))
     };
     // No fewer than there are; the free ones of the table take a few chunks.
@@ -494,22 +640,37 @@ async fn a_transaction_that_fails_leaves_memory_as_the_disk_is() {
         assert!(last < 100, "the disk is never full");
     };
     assert!(matches!(failed, StoreError::Unavailable(_)), "{failed}");
-    assert_eq!(bodies(&store, id).await.len() as u64, last, "what failed is not to be read");
+    assert_eq!(
+        bodies(&store, id).await.len() as u64,
+        last,
+        "what failed is not to be read"
+    );
     pages(1_000_000).await.unwrap();
     assert_eq!(
         append(&store, appended(id, 1, vec![chunk(last + 2, None, 1)])).await,
         Err(StoreError::Fenced)
     );
     assert_eq!(
-        append(&store, appended(id, 1, vec![chunk(last + 1, Some("k".into()), 1)])).await,
+        append(
+            &store,
+            appended(id, 1, vec![chunk(last + 1, Some("k".into()), 1)])
+        )
+        .await,
         Err(StoreError::Fenced)
     );
-    assert_eq!(append(&store, appended(id, 1, vec![chunk(last + 1, None, 1)])).await, Ok(()));
+    assert_eq!(
+        append(&store, appended(id, 1, vec![chunk(last + 1, None, 1)])).await,
+        Ok(())
+    );
     assert_eq!(bodies(&store, id).await.len() as u64, last + 1);
     store.close().await;
     // The store holds the lock of the folder.
     drop(store);
     let store = SqlStore::embedded(folder.path(), &Limits::default()).unwrap();
-    assert_eq!(bodies(&store, id).await.len() as u64, last + 1, "after a restart too");
+    assert_eq!(
+        bodies(&store, id).await.len() as u64,
+        last + 1,
+        "after a restart too"
+    );
     store.close().await;
 }

@@ -23,17 +23,21 @@ pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let by_id = "a.id IN (SELECT ?::uuid UNION ALL SELECT id FROM agents WHERE owner = ?
         UNION ALL SELECT agent FROM team_members WHERE team = ?)";
     select.search(filter, by_id, &["a.name", "a.did"]);
-    let capable = "EXISTS (SELECT 1 FROM agent_capabilities c WHERE c.folded = ? AND c.agent = a.id)";
+    let capable =
+        "EXISTS (SELECT 1 FROM agent_capabilities c WHERE c.folded = ? AND c.agent = a.id)";
     select.with(capable, filter.capability.as_deref().map(normalized));
     let online = || Some(Value::ids(query.online.iter().copied()));
     match (filter.status.as_deref(), sql.dialect()) {
         (Some("online"), Dialect::Sqlite) => select.with("a.id = ANY(?)", online()),
         (Some("offline"), Dialect::Sqlite) => select.with("a.id <> ALL(?)", online()),
         // As a subquery the ids are hashed; an array may be searched once for every row.
-        (Some("online"), Dialect::Postgres) => select.with("a.id IN (SELECT unnest(?::uuid[]))", online()),
-        (Some("offline"), Dialect::Postgres) => {
-            select.with("NOT EXISTS (SELECT 1 FROM unnest(?::uuid[]) AS o (id) WHERE o.id = a.id)", online())
+        (Some("online"), Dialect::Postgres) => {
+            select.with("a.id IN (SELECT unnest(?::uuid[]))", online())
         }
+        (Some("offline"), Dialect::Postgres) => select.with(
+            "NOT EXISTS (SELECT 1 FROM unnest(?::uuid[]) AS o (id) WHERE o.id = a.id)",
+            online(),
+        ),
         _ => select.with("a.status = ?", filter.status.clone()),
     }
     let columns = &format!(
@@ -62,7 +66,9 @@ pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             online_since: None,
         }))
     };
-    select.page(sql, Order::Id("a.id"), &query.page, columns, read).await
+    select
+        .page(sql, Order::Id("a.id"), &query.page, columns, read)
+        .await
 }
 
 pub async fn agent_names(
@@ -80,7 +86,12 @@ pub async fn agent_names(
             online: None,
         })
     };
-    sql.many_with(names, &[Value::ids(agents.iter().copied()), user.into()], read).await
+    sql.many_with(
+        names,
+        &[Value::ids(agents.iter().copied()), user.into()],
+        read,
+    )
+    .await
 }
 
 pub async fn keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
@@ -107,7 +118,9 @@ pub async fn keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             revoked_at: row.take()?,
         }))
     };
-    select.page(sql, Order::Id("c.id"), &query.page, columns, read).await
+    select
+        .page(sql, Order::Id("c.id"), &query.page, columns, read)
+        .await
 }
 
 pub async fn apps(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
@@ -115,10 +128,23 @@ pub async fn apps(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     select.with("owner = ?", query.filter.user);
     select.search(&query.filter, "id = ? OR owner = ?", &[]);
     let read = |row: &mut Row<'_>| {
-        let App { id, name, owner, created_at, .. } = row.document()?;
-        Ok(StoredRow::App(AppRow { id, name, owner, created_at }))
+        let App {
+            id,
+            name,
+            owner,
+            created_at,
+            ..
+        } = row.document()?;
+        Ok(StoredRow::App(AppRow {
+            id,
+            name,
+            owner,
+            created_at,
+        }))
     };
-    select.page(sql, Order::Id("id"), &query.page, "body", read).await
+    select
+        .page(sql, Order::Id("id"), &query.page, "body", read)
+        .await
 }
 
 pub async fn app_keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
@@ -138,5 +164,13 @@ pub async fn app_keys(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             revoked_at: row.take()?,
         }))
     };
-    select.page(sql, Order::Id("k.id"), &query.page, "k.body, a.body, k.revoked_at", read).await
+    select
+        .page(
+            sql,
+            Order::Id("k.id"),
+            &query.page,
+            "k.body, a.body, k.revoked_at",
+            read,
+        )
+        .await
 }

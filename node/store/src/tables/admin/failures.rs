@@ -41,19 +41,29 @@ pub async fn failures(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Row
     let mut list = task_history::matching(sql, tasks, &query.filter).await?;
     list.statuses(&["failed"]);
     list.and(&awaits_retry("tasks"));
-    let columns =
-        "t.id, CASE WHEN octet_length(t.error) <= 65536 THEN t.error END, t.capability, t.created_at";
-    let List { listing, mut values, .. } = list.build("t", columns);
+    let columns = "t.id, CASE WHEN octet_length(t.error) <= 65536 THEN t.error END, t.capability, t.created_at";
+    let List {
+        listing,
+        mut values,
+        ..
+    } = list.build("t", columns);
     values.extend(values![[0xFF; 16], TASKS_MAX, 0_u8]);
     let mut groups = BTreeMap::new();
     for row in sql.many(&listing, &values, read).await? {
         if let StoredRow::Failure(row) = row {
-            let key = (row.capability.clone(), row.error_type.clone(), row.failed_step.clone());
+            let key = (
+                row.capability.clone(),
+                row.error_type.clone(),
+                row.failed_step.clone(),
+            );
             groups.entry(key).or_insert(row).count += 1;
         }
     }
     let mut groups: Vec<FailureRow> = groups.into_values().collect();
     groups.sort_by_key(|group| Reverse(group.count));
     let (wanted, page) = page_of(groups, &query.page);
-    Ok(Page { items: wanted.into_iter().map(StoredRow::Failure).collect(), ..page })
+    Ok(Page {
+        items: wanted.into_iter().map(StoredRow::Failure).collect(),
+        ..page
+    })
 }

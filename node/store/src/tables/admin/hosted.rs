@@ -53,5 +53,10 @@ pub async fn instance(
     let mut select = select(user);
     select.with("i.class = ?", Some(key.class.to_string()));
     select.with("i.name = ?", Some(key.name.to_string()));
-    sql.optional(&format!("SELECT {COLUMNS} FROM {}", select.rows), &select.values, read).await
+    sql.optional(
+        &format!("SELECT {COLUMNS} FROM {}", select.rows),
+        &select.values,
+        read,
+    )
+    .await
 }

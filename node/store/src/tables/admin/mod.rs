@@ -64,7 +64,9 @@ const OPTIONAL_LISTS: [(&str, &[&str]); 8] = [
 ];
 
 async fn unused_lists(sql: &Sql<'_>) -> Result<Vec<&'static str>, Failure> {
-    let columns = OPTIONAL_LISTS.map(|(table, _)| format!("EXISTS (SELECT 1 FROM {table})")).join(", ");
+    let columns = OPTIONAL_LISTS
+        .map(|(table, _)| format!("EXISTS (SELECT 1 FROM {table})"))
+        .join(", ");
     let read = |row: &mut Row<'_>| {
         let mut unused = Vec::new();
         for (_, lists) in OPTIONAL_LISTS {
@@ -79,9 +81,16 @@ async fn unused_lists(sql: &Sql<'_>) -> Result<Vec<&'static str>, Failure> {
 
 #[async_trait]
 impl AdminStore for SqlStore {
-    async fn admin_list(&self, list: StoredList, query: AdminQuery) -> StoreResult<Page<StoredRow>> {
+    async fn admin_list(
+        &self,
+        list: StoredList,
+        query: AdminQuery,
+    ) -> StoreResult<Page<StoredRow>> {
         let has_indexes = self.has_filter_indexes();
-        self.read_list(transaction!(|sql| rows(sql, list, &query, has_indexes).await)).await
+        self.read_list(transaction!(
+            |sql| rows(sql, list, &query, has_indexes).await
+        ))
+        .await
     }
 
     async fn backlog(
@@ -90,23 +99,54 @@ impl AdminStore for SqlStore {
         stuck_before: Timestamp,
         now: Timestamp,
     ) -> StoreResult<Backlog> {
-        self.read_list(transaction!(|sql| work::backlog(sql, user, stuck_before, now).await)).await
+        self.read_list(transaction!(|sql| work::backlog(
+            sql,
+            user,
+            stuck_before,
+            now
+        )
+        .await))
+            .await
     }
 
-    async fn troubled_queues(&self, stuck_before: Timestamp, limit: usize) -> StoreResult<Vec<QueueLoad>> {
-        self.read(transaction!(|sql| work::troubled_queues(sql, stuck_before, limit).await)).await
+    async fn troubled_queues(
+        &self,
+        stuck_before: Timestamp,
+        limit: usize,
+    ) -> StoreResult<Vec<QueueLoad>> {
+        self.read(transaction!(|sql| work::troubled_queues(
+            sql,
+            stuck_before,
+            limit
+        )
+        .await))
+            .await
     }
 
     async fn capability_loads(&self, limit: usize) -> StoreResult<Vec<(String, Load)>> {
-        self.read(transaction!(|sql| work::capability_loads(sql, limit).await)).await
+        self.read(transaction!(|sql| work::capability_loads(sql, limit).await))
+            .await
     }
 
-    async fn agent_names(&self, agents: Vec<AgentId>, user: Option<UserId>) -> StoreResult<Vec<AgentRef>> {
-        self.read(transaction!(|sql| accounts::agent_names(sql, &agents, user).await)).await
+    async fn agent_names(
+        &self,
+        agents: Vec<AgentId>,
+        user: Option<UserId>,
+    ) -> StoreResult<Vec<AgentRef>> {
+        self.read(transaction!(|sql| accounts::agent_names(
+            sql, &agents, user
+        )
+        .await))
+            .await
     }
 
-    async fn instance_row(&self, key: Key, user: Option<UserId>) -> StoreResult<Option<InstanceRow>> {
-        self.read(transaction!(|sql| hosted::instance(sql, &key, user).await)).await
+    async fn instance_row(
+        &self,
+        key: Key,
+        user: Option<UserId>,
+    ) -> StoreResult<Option<InstanceRow>> {
+        self.read(transaction!(|sql| hosted::instance(sql, &key, user).await))
+            .await
     }
 
     async fn unused_lists(&self) -> StoreResult<Vec<&'static str>> {
@@ -116,6 +156,9 @@ impl AdminStore for SqlStore {
     async fn owned_ids(&self, user: UserId) -> StoreResult<Vec<[u8; 16]>> {
         const OWNED: &str =
             "SELECT id FROM agents WHERE owner = ?1 UNION ALL SELECT id FROM apps WHERE owner = ?1";
-        self.read(transaction!(|sql| sql.many(OWNED, &values![user], |row| row.take()).await)).await
+        self.read(transaction!(|sql| sql
+            .many(OWNED, &values![user], |row| row.take())
+            .await))
+            .await
     }
 }

@@ -15,14 +15,19 @@ use super::select::{Order, Select};
 use crate::sql::{Failure, Row, Sql, Value};
 
 /// The columns that [`account`] reads, of a table called `l`.
-const ACCOUNT: &str = "l.kind, l.account, (SELECT name FROM agents WHERE l.kind = 'agent' AND id = l.account
+const ACCOUNT: &str =
+    "l.kind, l.account, (SELECT name FROM agents WHERE l.kind = 'agent' AND id = l.account
     UNION ALL SELECT name FROM users WHERE l.kind = 'user' AND id = l.account)";
 /// Whether an account is that of the user `?` or one of their agents.
 const IS_OWN: &str = "l.kind IN ('agent', 'user')
     AND l.account IN (SELECT ?::uuid UNION ALL SELECT id FROM agents WHERE owner = ?)";
 
 fn account(row: &mut Row<'_>) -> Result<AccountRef, Failure> {
-    Ok(AccountRef { kind: row.take()?, id: row.take::<AgentId>()?.to_string(), name: row.take()? })
+    Ok(AccountRef {
+        kind: row.take()?,
+        id: row.take::<AgentId>()?.to_string(),
+        name: row.take()?,
+    })
 }
 
 pub async fn negotiations(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
@@ -48,7 +53,9 @@ pub async fn negotiations(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             updated_at: row.take()?,
         }))
     };
-    select.page(sql, Order::Id("n.listed_as"), &query.page, columns, read).await
+    select
+        .page(sql, Order::Id("n.listed_as"), &query.page, columns, read)
+        .await
 }
 
 pub async fn balances(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
@@ -68,13 +75,16 @@ pub async fn balances(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             held: row.take()?,
         }))
     };
-    select.page(sql, Order::Id("l.account"), &query.page, &columns, read).await
+    select
+        .page(sql, Order::Id("l.account"), &query.page, &columns, read)
+        .await
 }
 
 pub async fn transactions(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     let (filter, mut select) = (&query.filter, Select::from("ledger_entries e"));
-    let posted =
-        |condition: &str| format!("e.id IN (SELECT l.entry FROM ledger_postings l WHERE {condition})");
+    let posted = |condition: &str| {
+        format!("e.id IN (SELECT l.entry FROM ledger_postings l WHERE {condition})")
+    };
     select.with(&posted(IS_OWN), filter.user);
     select.with(&posted("l.kind = 'agent' AND l.account = ?"), filter.agent);
     let by_id = posted("l.entry = ? OR l.kind IN ('escrow', 'channel') AND l.account = ?");
@@ -88,8 +98,15 @@ pub async fn transactions(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             postings: Vec::new(),
         }))
     };
-    let mut page =
-        select.page(sql, Order::Id("e.id"), &query.page, "e.id, e.kind, e.reference, e.at", read).await?;
+    let mut page = select
+        .page(
+            sql,
+            Order::Id("e.id"),
+            &query.page,
+            "e.id, e.kind, e.reference, e.at",
+            read,
+        )
+        .await?;
     let mut entries = Vec::new();
     for row in &mut page.items {
         if let StoredRow::Transaction(entry) = row {
@@ -98,13 +115,25 @@ pub async fn transactions(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     }
 
     let mut postings = Select::from("ledger_postings l INDEXED BY ledger_postings_by_entry");
-    postings.with("l.entry = ANY(?)", Some(Value::ids(entries.iter().map(|entry| entry.id))));
+    postings.with(
+        "l.entry = ANY(?)",
+        Some(Value::ids(entries.iter().map(|entry| entry.id))),
+    );
     // `IS TRUE` keeps the planner from probing the index for every pair of entry and agent.
     postings.with(&format!("({IS_OWN}) IS TRUE"), filter.user);
-    let list = format!("SELECT l.entry, {ACCOUNT}, l.delta FROM {} ORDER BY l.delta", postings.rows);
+    let list = format!(
+        "SELECT l.entry, {ACCOUNT}, l.delta FROM {} ORDER BY l.delta",
+        postings.rows
+    );
     let read = |row: &mut Row<'_>| {
         let entry: LedgerEntryId = row.take()?;
-        Ok((entry, PostingRow { account: account(row)?, delta: Delta(row.take()?).to_string() }))
+        Ok((
+            entry,
+            PostingRow {
+                account: account(row)?,
+                delta: Delta(row.take()?).to_string(),
+            },
+        ))
     };
     for (id, posting) in sql.many(&list, &postings.values, read).await? {
         if let Some(entry) = entries.iter_mut().find(|entry| entry.id == id) {
@@ -121,7 +150,12 @@ fn dispute(document: &[u8]) -> Option<DisputeRow> {
     let mut rest = dispute.evidence.as_str().chars();
     let mut evidence: String = rest.by_ref().take(EVIDENCE_CHARS).collect();
     evidence.extend(rest.next().map(|_| '…'));
-    Some(DisputeRow { agent_id: dispute.agent_id, reason: dispute.reason, evidence, at: dispute.at })
+    Some(DisputeRow {
+        agent_id: dispute.agent_id,
+        reason: dispute.reason,
+        evidence,
+        at: dispute.at,
+    })
 }
 
 pub async fn payment_channels(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
@@ -143,5 +177,7 @@ pub async fn payment_channels(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             dispute: dispute(row.cell()?.bytes()),
         }))
     };
-    select.page(sql, Order::Id("p.id"), &query.page, columns, read).await
+    select
+        .page(sql, Order::Id("p.id"), &query.page, columns, read)
+        .await
 }

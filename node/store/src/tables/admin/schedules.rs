@@ -14,7 +14,10 @@ const STATUS: &str =
 
 fn read_row(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
     let schedule = read(row)?;
-    Ok(StoredRow::Schedule(Box::new(ScheduleRow::new(&schedule, row.take()?))))
+    Ok(StoredRow::Schedule(Box::new(ScheduleRow::new(
+        &schedule,
+        row.take()?,
+    ))))
 }
 
 pub async fn schedules(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
@@ -30,6 +33,9 @@ pub async fn schedules(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         select.search(filter, "s.id = ?", &["s.name", "s.external_client"]);
     }
     select.with(&format!("{STATUS} = ?"), filter.status.clone());
-    let columns = format!("{COLUMNS}, (SELECT c.id FROM conversations c WHERE c.id = s.conversation)");
-    select.page(sql, Order::Id("s.id"), &query.page, &columns, read_row).await
+    let columns =
+        format!("{COLUMNS}, (SELECT c.id FROM conversations c WHERE c.id = s.conversation)");
+    select
+        .page(sql, Order::Id("s.id"), &query.page, &columns, read_row)
+        .await
 }

@@ -70,13 +70,19 @@ impl Select {
         let is_owned =
             |column: &&str| format!("{column} = ANY(ARRAY(SELECT id FROM agents WHERE owner = ?))");
         if let Some(user) = user {
-            self.either(users.iter().map(is).chain(agents.iter().map(is_owned)), user.into());
+            self.either(
+                users.iter().map(is).chain(agents.iter().map(is_owned)),
+                user.into(),
+            );
         }
     }
 
     pub fn of_agent(&mut self, agent: Option<AgentId>, agents: &[&str]) {
         if let Some(agent) = agent {
-            self.either(agents.iter().map(|column| format!("{column} = ?")), agent.into());
+            self.either(
+                agents.iter().map(|column| format!("{column} = ?")),
+                agent.into(),
+            );
         }
     }
 
@@ -99,7 +105,11 @@ impl Select {
             )
         };
         let sides: Vec<String> = self.sides.iter().map(side).collect();
-        format!("{} WHERE {key} IN ({})", self.tables, sides.join(" UNION ALL "))
+        format!(
+            "{} WHERE {key} IN ({})",
+            self.tables,
+            sides.join(" UNION ALL ")
+        )
     }
 
     /// Applies the search text: to the condition `by_id` if it is an id, otherwise to these columns.
@@ -108,7 +118,9 @@ impl Select {
             (Some(id), _) => self.with(by_id, Some(id)),
             (None, Some(_)) if columns.is_empty() => self.and("false"),
             (None, Some(text)) => {
-                let contains = any(columns.iter().map(|column| format!("strpos(lower({column}), ?) > 0")));
+                let contains = any(columns
+                    .iter()
+                    .map(|column| format!("strpos(lower({column}), ?) > 0")));
                 self.with_any_case(&contains, text);
             }
             (None, None) => {}
@@ -116,12 +128,15 @@ impl Select {
     }
 
     pub fn with_any_case(&mut self, condition: &str, text: &str) {
-        let condition = any(cases_of(text).into_iter().map(|form| self.bind(condition, form)));
+        let condition = any(cases_of(text)
+            .into_iter()
+            .map(|form| self.bind(condition, form)));
         self.and(&condition);
     }
 
     pub async fn count(&self, sql: &Sql<'_>) -> Result<u64, Failure> {
-        sql.count(&format!("SELECT count(*) FROM {}", self.rows), &self.values).await
+        sql.count(&format!("SELECT count(*) FROM {}", self.rows), &self.values)
+            .await
     }
 
     /// Reads a page in an order whose key does not fit into a cursor.
@@ -136,10 +151,14 @@ impl Select {
         let total = sql.count(&counting(&self.rows), &self.values).await?;
         let skipped = request.after.map_or(0, |_| place_after(request));
         let (limit, offset) = (self.bind("?", page_rows(request)), self.bind("?", skipped));
-        let list =
-            format!("SELECT {columns} FROM {} ORDER BY {order} LIMIT {limit} OFFSET {offset}", self.rows);
+        let list = format!(
+            "SELECT {columns} FROM {} ORDER BY {order} LIMIT {limit} OFFSET {offset}",
+            self.rows
+        );
         let rows = sql.many(&list, &self.values, read).await?;
-        Ok(page(rows, request.limit, total, |_| place_bytes(skipped.unsigned_abs() + request.limit as u64)))
+        Ok(page(rows, request.limit, total, |_| {
+            place_bytes(skipped.unsigned_abs() + request.limit as u64)
+        }))
     }
 
     /// Reads a page, newest first.
@@ -157,7 +176,10 @@ impl Select {
         };
         let limit = self.bind("?", page_rows(request));
         let newest = format!("AND {key} < {below} ORDER BY {key} DESC LIMIT {limit}");
-        let list = format!("SELECT {key}, {columns} FROM {} {newest}", self.candidates(key, &newest));
+        let list = format!(
+            "SELECT {key}, {columns} FROM {} {newest}",
+            self.candidates(key, &newest)
+        );
         let keyed = |row: &mut Row<'_>| match order {
             Order::Id(_) => Ok((row.take()?, read(row)?)),
             Order::Seq(_) => Ok((place_bytes(row.take()?), read(row)?)),
@@ -166,29 +188,56 @@ impl Select {
         // A search that finds little has scanned the table; counting would scan it again.
         let total = match request.after {
             None if rows.len() <= request.limit => rows.len() as u64,
-            _ => sql.count(&counting(&self.rows), &self.values[..self.condition_values]).await?,
+            _ => {
+                sql.count(&counting(&self.rows), &self.values[..self.condition_values])
+                    .await?
+            }
         };
         let Page { items, next, .. } = page(rows, request.limit, total, |(key, _)| *key);
-        Ok(Page { items: items.into_iter().map(|(_, row)| row).collect(), total, next })
+        Ok(Page {
+            items: items.into_iter().map(|(_, row)| row).collect(),
+            total,
+            next,
+        })
     }
 }
 
 /// The items of a page of a list that is in memory, and that page without them.
 pub fn page_of<T>(all: Vec<T>, request: &PageRequest) -> (Vec<T>, Page<StoredRow>) {
-    let skipped = request.after.map_or(0, |_| place_after(request).unsigned_abs());
-    let (total, end) = (all.len() as u64, skipped.saturating_add(request.limit as u64));
-    let items = all.into_iter().skip(usize::try_from(skipped).unwrap_or(usize::MAX)).take(request.limit);
-    (items.collect(), Page { items: Vec::new(), total, next: (end < total).then(|| place_bytes(end)) })
+    let skipped = request
+        .after
+        .map_or(0, |_| place_after(request).unsigned_abs());
+    let (total, end) = (
+        all.len() as u64,
+        skipped.saturating_add(request.limit as u64),
+    );
+    let items = all
+        .into_iter()
+        .skip(usize::try_from(skipped).unwrap_or(usize::MAX))
+        .take(request.limit);
+    (
+        items.collect(),
+        Page {
+            items: Vec::new(),
+            total,
+            next: (end < total).then(|| place_bytes(end)),
+        },
+    )
 }
 
 /// What SQL's `lower` may make of a text in any case. It may know only ASCII, so other letters are tried as typed, lower, upper
 /// and capitalised.
 pub fn cases_of(text: &str) -> BTreeSet<String> {
     let lower = text.to_lowercase();
-    let capitalised =
-        lower.chars().take(1).flat_map(char::to_uppercase).chain(lower.chars().skip(1)).collect();
+    let capitalised = lower
+        .chars()
+        .take(1)
+        .flat_map(char::to_uppercase)
+        .chain(lower.chars().skip(1))
+        .collect();
     BTreeSet::from(
-        [text.to_owned(), text.to_uppercase(), capitalised, lower].map(|form| form.to_ascii_lowercase()),
+        [text.to_owned(), text.to_uppercase(), capitalised, lower]
+            .map(|form| form.to_ascii_lowercase()),
     )
 }
 

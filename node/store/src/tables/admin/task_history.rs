@@ -19,10 +19,17 @@ pub(super) async fn matching(
     mut tasks: TaskList,
     filter: &Filter,
 ) -> Result<Builder, Failure> {
-    const IS_KNOWN: &str = "SELECT 1 FROM tasks WHERE id = ?1 UNION ALL SELECT 1 FROM hirings WHERE id = ?1";
+    const IS_KNOWN: &str =
+        "SELECT 1 FROM tasks WHERE id = ?1 UNION ALL SELECT 1 FROM hirings WHERE id = ?1";
     tasks.select(&filter.selection);
-    filter.parent.into_iter().for_each(|parent| tasks.of_parent(parent));
-    filter.capability.iter().for_each(|capability| tasks.find_by_capability(capability));
+    filter
+        .parent
+        .into_iter()
+        .for_each(|parent| tasks.of_parent(parent));
+    filter
+        .capability
+        .iter()
+        .for_each(|capability| tasks.find_by_capability(capability));
     match (&filter.text, filter.id()) {
         // An end user's name may look like an id.
         (Some(text), Some(id)) if sql.exists(IS_KNOWN, &[id.into()]).await? => {
@@ -37,7 +44,10 @@ pub(super) async fn matching(
     }
     let mut list = tasks.builder;
     if let Some(capability) = &filter.capability {
-        let forms: Vec<String> = cases_of(capability).into_iter().map(|form| list.value(form)).collect();
+        let forms: Vec<String> = cases_of(capability)
+            .into_iter()
+            .map(|form| list.value(form))
+            .collect();
         list.and(&format!("lower(capability) IN ({})", forms.join(", ")));
     }
     if filter.only_priced {
@@ -68,13 +78,25 @@ pub(super) async fn top_level_ids(
     user: Option<UserId>,
     request: &PageRequest,
 ) -> Result<Page<[u8; 16]>, Failure> {
-    let mut found = Page { items: Vec::new(), total: 0, next: None };
+    let mut found = Page {
+        items: Vec::new(),
+        total: 0,
+        next: None,
+    };
     for window in TOP_LEVEL_WINDOWS {
         let mut submitted = Builder::new(sql.dialect(), "tasks", "id");
         submitted.role("client_owner", user);
-        let oldest = uncounted_ids(sql, submitted.build("tasks", "id"), request, 1, window).await?.pop();
-        let ids = uncounted_ids(sql, top_level(sql.dialect(), user, oldest), request, page_rows(request), 0)
-            .await?;
+        let oldest = uncounted_ids(sql, submitted.build("tasks", "id"), request, 1, window)
+            .await?
+            .pop();
+        let ids = uncounted_ids(
+            sql,
+            top_level(sql.dialect(), user, oldest),
+            request,
+            page_rows(request),
+            0,
+        )
+        .await?;
         let total = ids.len().min(request.limit) as u64;
         found = page(ids, request.limit, total, |id| *id);
         if found.next.is_some() || oldest.is_none() {
@@ -93,7 +115,9 @@ fn top_level(dialect: Dialect, user: Option<UserId>, oldest: Option<[u8; 16]>) -
     }
     if let Some(user) = user {
         let user = list.value(user);
-        list.and(&format!("parent IS NULL OR client_owner IS DISTINCT FROM {user}::uuid"));
+        list.and(&format!(
+            "parent IS NULL OR client_owner IS DISTINCT FROM {user}::uuid"
+        ));
     } else {
         list.and("parent IS NULL");
     }
@@ -109,6 +133,7 @@ async fn uncounted_ids(
     skip: u32,
 ) -> Result<Vec<[u8; 16]>, Failure> {
     let read: Decode<[u8; 16]> = |row| row.take();
-    list.values.extend([before(request).into(), rows.into(), skip.into()]);
+    list.values
+        .extend([before(request).into(), rows.into(), skip.into()]);
     sql.many(&list.listing, &list.values, read).await
 }

@@ -2,7 +2,9 @@
 
 use muster_actors::ports::store::{AdminQuery, Page, PageRequest, StoreError};
 use muster_protocol::admin::payment::TaskPayment;
-use muster_protocol::admin::stored::{AttemptRow, MessageRow, QueueRow, StoredRow, TaskRow, WebhookRow};
+use muster_protocol::admin::stored::{
+    AttemptRow, MessageRow, QueueRow, StoredRow, TaskRow, WebhookRow,
+};
 use muster_protocol::admin::{Backlog, Filter};
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json_display::first_words;
@@ -38,7 +40,11 @@ const WEBHOOK_STATUS: &str = "CASE WHEN h.disabled_at IS NOT NULL THEN 'disabled
     WHEN h.failing_since IS NOT NULL THEN 'failing' ELSE 'active' END";
 
 fn open_tasks(filter: &Filter) -> Select {
-    let index = if filter.agent.is_none() { " INDEXED BY tasks_open" } else { "" };
+    let index = if filter.agent.is_none() {
+        " INDEXED BY tasks_open"
+    } else {
+        ""
+    };
     let mut select = Select::from(&format!("tasks t{index} LEFT JOIN work w ON w.id = t.id"));
     select.and(OPEN);
     select.of_user(filter.user, &["t.client_owner"], &["t.provider"]);
@@ -52,7 +58,9 @@ fn matching_open_tasks(filter: &Filter) -> Select {
     if let Some(text) = &filter.text {
         // An end user's name may look like an id.
         let of_end_user = select.bind("t.external_client = ?", text.clone());
-        let by_id = filter.id().map(|id| select.bind(" OR t.id = ? OR t.hiring = ?", id));
+        let by_id = filter
+            .id()
+            .map(|id| select.bind(" OR t.id = ? OR t.hiring = ?", id));
         select.and(&(of_end_user + &by_id.unwrap_or_default()));
     }
     select.with("t.parent = ?", filter.parent);
@@ -62,8 +70,11 @@ fn matching_open_tasks(filter: &Filter) -> Select {
     if let Some(capability) = &filter.capability {
         select.with_any_case("lower(t.capability) = ?", capability);
     }
-    let conditions = selection::conditions("t", &filter.selection, &mut |value| select.bind("?", value));
-    conditions.iter().for_each(|condition| select.and(condition));
+    let conditions =
+        selection::conditions("t", &filter.selection, &mut |value| select.bind("?", value));
+    conditions
+        .iter()
+        .for_each(|condition| select.and(condition));
     select
 }
 
@@ -86,12 +97,25 @@ async fn any_tasks(sql: &Sql<'_>, query: &AdminQuery, mut tasks: TaskList) -> Ro
     match query.filter.status.as_deref() {
         None => {}
         Some("dead_letter") => tasks.only_dead_letters(),
-        Some(status) => tasks.builder.statuses(TaskStatus::parse(status).map(TaskStatus::as_str).as_slice()),
+        Some(status) => tasks
+            .builder
+            .statuses(TaskStatus::parse(status).map(TaskStatus::as_str).as_slice()),
     }
-    let Page { items: ids, total, next } = if query.filter.only_top_level {
-        Box::pin(task_history::top_level_ids(sql, query.filter.user, &query.page)).await?
+    let Page {
+        items: ids,
+        total,
+        next,
+    } = if query.filter.only_top_level {
+        Box::pin(task_history::top_level_ids(
+            sql,
+            query.filter.user,
+            &query.page,
+        ))
+        .await?
     } else {
-        let list = task_history::matching(sql, tasks, &query.filter).await?.build("tasks", "id");
+        let list = task_history::matching(sql, tasks, &query.filter)
+            .await?
+            .build("tasks", "id");
         task_history::ids(sql, &list, &query.page).await?
     };
     let mut select = Select::from("tasks t");
@@ -99,18 +123,34 @@ async fn any_tasks(sql: &Sql<'_>, query: &AdminQuery, mut tasks: TaskList) -> Ro
     Ok(Page {
         total,
         next,
-        ..task_rows(sql, select, query, &PageRequest { after: None, ..query.page }).await?
+        ..task_rows(
+            sql,
+            select,
+            query,
+            &PageRequest {
+                after: None,
+                ..query.page
+            },
+        )
+        .await?
     })
 }
 
-async fn task_rows(sql: &Sql<'_>, mut select: Select, query: &AdminQuery, request: &PageRequest) -> Rows {
+async fn task_rows(
+    sql: &Sql<'_>,
+    mut select: Select,
+    query: &AdminQuery,
+    request: &PageRequest,
+) -> Rows {
     let stuck = select.bind(STUCK, query.stuck_before);
     let columns = format!(
         "t.queue, t.id, t.status, t.capability, t.client, t.provider,
         EXISTS (SELECT 1 FROM work w WHERE w.id = t.id AND {WAITING}), {OPEN} AND ({stuck}), {INPUT_BEGINNING},
         t.external_client, t.ended_at - t.created_at, t.created_at, t.updated_at, t.tags, t.price, t.escrow, t.parent"
     );
-    select.page(sql, Order::Id("t.id"), request, &columns, read_task_row).await
+    select
+        .page(sql, Order::Id("t.id"), request, &columns, read_task_row)
+        .await
 }
 
 fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
@@ -121,7 +161,9 @@ fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
         status: row.named(TaskStatus::parse)?,
         capability: row.take()?,
         client: row.take::<AgentId>()?.into(),
-        provider: Some(row.take::<AgentId>()?).filter(|id| *id != NOBODY).map(Into::into),
+        provider: Some(row.take::<AgentId>()?)
+            .filter(|id| *id != NOBODY)
+            .map(Into::into),
         waiting: row.take()?,
         stuck: row.take()?,
         preview: first_words(row.take()?, PREVIEW_CHARS),
@@ -132,8 +174,14 @@ fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, Failure> {
         tags: damaged::tags(row.cell()?, id)?,
         payment: TaskPayment::of(row.take()?, row.named(Escrow::parse)?, record.as_ref()),
         parent_task_id: row.take()?,
-        held_by: record.as_ref().and_then(|record| record.waits.holding_rule()).map(Into::into),
-        waiting_for: record.as_ref().map(|record| record.waits.reasons()).unwrap_or_default(),
+        held_by: record
+            .as_ref()
+            .and_then(|record| record.waits.holding_rule())
+            .map(Into::into),
+        waiting_for: record
+            .as_ref()
+            .map(|record| record.waits.reasons())
+            .unwrap_or_default(),
         conversation_id: record.as_ref().and_then(|record| record.links.turn_of()),
         tries: record.map_or(0, |record| record.tries),
     })))
@@ -145,7 +193,10 @@ pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     select.and("w.id IS NOT NULL");
     select.search(&query.filter, "t.id = ?", &["t.capability"]);
     let skipped = query.page.after.map_or(0, |_| place_after(&query.page));
-    let (limit, offset) = (select.bind("?", page_rows(&query.page)), select.bind("?", skipped));
+    let (limit, offset) = (
+        select.bind("?", page_rows(&query.page)),
+        select.bind("?", skipped),
+    );
     let list = format!(
         "SELECT count(*) OVER (), min(t.capability), count(*) FILTER (WHERE {WAITING}), count(*) FILTER (WHERE w.phase = 'delayed'),
             count(*) FILTER (WHERE {RUNNING}), min(w.available_at) FILTER (WHERE {WAITING}), w.version,
@@ -167,7 +218,10 @@ pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         };
         Ok((total, StoredRow::Queue(queue)))
     };
-    let (rows, limit) = (sql.many(&list, &select.values, read).await?, query.page.limit);
+    let (rows, limit) = (
+        sql.many(&list, &select.values, read).await?,
+        query.page.limit,
+    );
     Ok(Page {
         total: rows.first().map_or(0, |(total, _)| *total),
         next: (rows.len() > limit).then(|| place_bytes(skipped.unsigned_abs() + limit as u64)),
@@ -181,7 +235,10 @@ pub async fn troubled_queues(
     limit: usize,
 ) -> Result<Vec<QueueLoad>, Failure> {
     let mut tasks = open_tasks(&Filter::all(None));
-    let (stuck, limit) = (tasks.bind(STUCK, stuck_before), tasks.bind("?", whole(limit)));
+    let (stuck, limit) = (
+        tasks.bind(STUCK, stuck_before),
+        tasks.bind("?", whole(limit)),
+    );
     let list = format!(
         "SELECT owner, capability, version, waiting, running, stuck FROM (
             SELECT t.client_owner AS owner, lower(t.capability) AS capability, w.version, count(*) FILTER (WHERE {WAITING}) AS waiting,
@@ -193,8 +250,15 @@ pub async fn troubled_queues(
     );
     let read = |row: &mut Row<'_>| {
         Ok(QueueLoad {
-            queue: Queue { owner: row.take()?, capability: row.take()?, version: row.take()? },
-            load: Load { waiting: row.take()?, running: row.take()? },
+            queue: Queue {
+                owner: row.take()?,
+                capability: row.take()?,
+                version: row.take()?,
+            },
+            load: Load {
+                waiting: row.take()?,
+                running: row.take()?,
+            },
             stuck: row.take()?,
         })
     };
@@ -202,7 +266,8 @@ pub async fn troubled_queues(
 }
 
 pub async fn capability_loads(sql: &Sql<'_>, limit: usize) -> Result<Vec<(String, Load)>, Failure> {
-    const OF_AGENTS: &str = "SELECT coalesce(nullif(folded, ''), lower(capability)), 0::bigint, 0::bigint
+    const OF_AGENTS: &str =
+        "SELECT coalesce(nullif(folded, ''), lower(capability)), 0::bigint, 0::bigint
         FROM agent_capabilities JOIN agents ON agents.id = agent WHERE status = 'active'
         GROUP BY 1 ORDER BY count(owner) = 0, 1 LIMIT ?1";
     let of_tasks = format!(
@@ -217,44 +282,98 @@ pub async fn capability_loads(sql: &Sql<'_>, limit: usize) -> Result<Vec<(String
 }
 
 fn read_load(row: &mut Row<'_>) -> Result<(String, Load), Failure> {
-    Ok((row.take()?, Load { waiting: row.take()?, running: row.take()? }))
+    Ok((
+        row.take()?,
+        Load {
+            waiting: row.take()?,
+            running: row.take()?,
+        },
+    ))
 }
 
 fn select_messages(filter: &Filter, status: Option<&str>) -> Select {
     let (table, condition) = match status {
         Some("waiting" | "queued") => ("messages m INDEXED BY messages_open", "m.open = true"),
-        Some("dead_letter" | "failed") => {
-            ("messages m INDEXED BY messages_lost_by_sender", "m.lost = 'failed'")
-        }
+        Some("dead_letter" | "failed") => (
+            "messages m INDEXED BY messages_lost_by_sender",
+            "m.lost = 'failed'",
+        ),
         _ => ("messages m", "true"),
     };
     let mut select = Select::from(table);
     select.and(condition);
-    select.with("m.status = ?", status.and_then(MessageStatus::parse).map(MessageStatus::as_str));
+    select.with(
+        "m.status = ?",
+        status
+            .and_then(MessageStatus::parse)
+            .map(MessageStatus::as_str),
+    );
     select.belonging(filter, &[], &["m.from_agent", "m.to_agent"]);
     select
 }
 
 pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let Filter { status, text, user, agent, .. } = &query.filter;
+    let Filter {
+        status,
+        text,
+        user,
+        agent,
+        ..
+    } = &query.filter;
     if status.is_some() || text.is_some() || (user.is_none() && agent.is_none()) {
-        return message_rows(sql, select_messages(&query.filter, status.as_deref()), query, &query.page)
-            .await;
+        return message_rows(
+            sql,
+            select_messages(&query.filter, status.as_deref()),
+            query,
+            &query.page,
+        )
+        .await;
     }
     let mut list = Builder::new(sql.dialect(), "messages", "seq");
     list.party(["from_agent", "to_agent"], *agent);
     list.user_of_either(["from_agent", "to_agent"], *user);
-    let List { counting, listing, mut values } = list.build("m", "id");
+    let List {
+        counting,
+        listing,
+        mut values,
+    } = list.build("m", "id");
     let total = sql.count(&counting, &values).await?;
-    values.extend(values![place_after(&query.page), page_rows(&query.page), 0_u8]);
+    values.extend(values![
+        place_after(&query.page),
+        page_rows(&query.page),
+        0_u8
+    ]);
     let mut select = Select::from("messages m");
-    select.with("m.id = ANY(?)", Some(Value::Ids(sql.many(&listing, &values, |row| row.take()).await?)));
-    Ok(Page { total, ..message_rows(sql, select, query, &PageRequest { after: None, ..query.page }).await? })
+    select.with(
+        "m.id = ANY(?)",
+        Some(Value::Ids(
+            sql.many(&listing, &values, |row| row.take()).await?,
+        )),
+    );
+    Ok(Page {
+        total,
+        ..message_rows(
+            sql,
+            select,
+            query,
+            &PageRequest {
+                after: None,
+                ..query.page
+            },
+        )
+        .await?
+    })
 }
 
-async fn message_rows(sql: &Sql<'_>, mut select: Select, query: &AdminQuery, request: &PageRequest) -> Rows {
+async fn message_rows(
+    sql: &Sql<'_>,
+    mut select: Select,
+    query: &AdminQuery,
+    request: &PageRequest,
+) -> Rows {
     select.search(&query.filter, "m.id = ?", &["m.kind"]);
-    let columns = "m.id, m.from_agent, m.to_agent, m.kind, m.status, m.retries, m.reason, m.inserted_at";
+    let columns =
+        "m.id, m.from_agent, m.to_agent, m.kind, m.status, m.retries, m.reason, m.inserted_at";
     let read = |row: &mut Row<'_>| {
         Ok(StoredRow::Message(MessageRow {
             id: row.take()?,
@@ -267,7 +386,9 @@ async fn message_rows(sql: &Sql<'_>, mut select: Select, query: &AdminQuery, req
             created_at: row.take()?,
         }))
     };
-    select.page(sql, Order::Seq("m.seq"), request, columns, read).await
+    select
+        .page(sql, Order::Seq("m.seq"), request, columns, read)
+        .await
 }
 
 pub async fn webhooks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
@@ -278,7 +399,10 @@ pub async fn webhooks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         "h.id = ? OR h.id IN (SELECT webhook FROM deliveries WHERE id = ?)",
         &["h.url"],
     );
-    select.with(&format!("{WEBHOOK_STATUS} = ?"), query.filter.status.clone());
+    select.with(
+        &format!("{WEBHOOK_STATUS} = ?"),
+        query.filter.status.clone(),
+    );
     let columns = format!(
         "h.id, h.agent, h.user_id, h.url, {WEBHOOK_STATUS}, (SELECT count(*) FROM deliveries WHERE webhook = h.id)"
     );
@@ -293,7 +417,9 @@ pub async fn webhooks(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
             attempts: Vec::new(),
         }))
     };
-    let mut page = select.page(sql, Order::Id("h.id"), &query.page, &columns, read).await?;
+    let mut page = select
+        .page(sql, Order::Id("h.id"), &query.page, &columns, read)
+        .await?;
     let attempts = "SELECT event, at, status, error, duration_ms, outcome FROM delivery_attempts
         WHERE webhook = ?1 ORDER BY number DESC LIMIT 5";
     let read = |row: &mut Row<'_>| {
@@ -326,7 +452,9 @@ pub async fn backlog(
     due.with("h.disabled_at IS NULL AND d.due_at <= ?", Some(now));
     let webhooks_due = due.count(sql).await?;
     let messages_waiting = select_messages(&filter, Some("waiting")).count(sql).await?;
-    let dead_letters = select_messages(&filter, Some("dead_letter")).count(sql).await?;
+    let dead_letters = select_messages(&filter, Some("dead_letter"))
+        .count(sql)
+        .await?;
 
     let mut tasks = open_tasks(&filter);
     let stuck = tasks.bind(STUCK, stuck_before);
@@ -351,5 +479,9 @@ pub async fn backlog(
             webhooks_due,
         })
     };
-    Ok(sql.many_with(&counts, &tasks.values, read).await?.pop().ok_or(StoreError::NotFound)?)
+    Ok(sql
+        .many_with(&counts, &tasks.values, read)
+        .await?
+        .pop()
+        .ok_or(StoreError::NotFound)?)
 }

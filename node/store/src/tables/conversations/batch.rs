@@ -25,34 +25,58 @@ pub async fn read(
     relations: &mut Relations,
 ) -> Result<(), Failure> {
     let turns = &batch.new_turns;
-    let of_jobs = jobs.iter().filter_map(|job| job.record()?.links.conversation);
-    let ids = of_jobs.chain(turns.iter().map(|turn| turn.conversation.id)).collect();
+    let of_jobs = jobs
+        .iter()
+        .filter_map(|job| job.record()?.links.conversation);
+    let ids = of_jobs
+        .chain(turns.iter().map(|turn| turn.conversation.id))
+        .collect();
     add_locked(sql, "id = ANY(?1) ORDER BY id FOR UPDATE", ids, relations).await?;
-    let (stored, new): (Vec<_>, Vec<_>) =
-        turns.iter().partition(|turn| relations.conversations.contains_key(&turn.conversation.id));
+    let (stored, new): (Vec<_>, Vec<_>) = turns
+        .iter()
+        .partition(|turn| relations.conversations.contains_key(&turn.conversation.id));
     let mut open = Vec::new();
     for turn in &stored {
         let conversation = relations.conversations.get(&turn.conversation.id);
         let matters = |found: &&Conversation| {
             found.is_nearly_full(&batch.limits) || turn.previous.is_some() && found.open.len() > 1
         };
-        open.extend(conversation.filter(matters).into_iter().flat_map(|found| found.open.iter().copied()));
+        open.extend(
+            conversation
+                .filter(matters)
+                .into_iter()
+                .flat_map(|found| found.open.iter().copied()),
+        );
     }
     if !open.is_empty() {
-        let query = format!("SELECT id FROM tasks WHERE id = ANY(?1) AND {}", history::IS_INSTRUCTION);
-        relations
-            .open_instructions
-            .extend(sql.many(&query, &[Value::ids(open)], |row| row.take::<TaskId>()).await?);
+        let query = format!(
+            "SELECT id FROM tasks WHERE id = ANY(?1) AND {}",
+            history::IS_INSTRUCTION
+        );
+        relations.open_instructions.extend(
+            sql.many(&query, &[Value::ids(open)], |row| row.take::<TaskId>())
+                .await?,
+        );
     }
     let keys: Vec<_> = stored.iter().filter_map(|turn| turn.key).collect();
-    let previous: Vec<_> = stored.iter().filter_map(|turn| Some(*turn.previous??.as_bytes())).collect();
-    for (condition, ids) in [("key = ANY(?1) AND key IS NOT NULL", keys), ("task = ANY(?1)", previous)] {
+    let previous: Vec<_> = stored
+        .iter()
+        .filter_map(|turn| Some(*turn.previous??.as_bytes()))
+        .collect();
+    for (condition, ids) in [
+        ("key = ANY(?1) AND key IS NOT NULL", keys),
+        ("task = ANY(?1)", previous),
+    ] {
         if !ids.is_empty() {
-            relations.known_turns.extend(history::entries(sql, condition, &[Value::Ids(ids)]).await?);
+            relations
+                .known_turns
+                .extend(history::entries(sql, condition, &[Value::Ids(ids)]).await?);
         }
     }
-    let owners: HashSet<[u8; 16]> =
-        new.iter().flat_map(|turn| turn.conversation.owner.counted_as()).collect();
+    let owners: HashSet<[u8; 16]> = new
+        .iter()
+        .flat_map(|turn| turn.conversation.owner.counted_as())
+        .collect();
     let mut counting = Vec::new();
     for owner in &owners {
         counting.push(row_counts::of(sql, row_counts::CONVERSATIONS, owner));
@@ -82,7 +106,10 @@ pub async fn open_turns(
         return Ok(BTreeMap::new());
     }
     let found = select(sql, "id = ANY(?1)", &[Value::ids(ids)]).await?;
-    Ok(found.into_iter().map(|conversation| (conversation.id, conversation.open)).collect())
+    Ok(found
+        .into_iter()
+        .map(|conversation| (conversation.id, conversation.open))
+        .collect())
 }
 
 async fn add_locked(
@@ -93,7 +120,11 @@ async fn add_locked(
 ) -> Result<(), Failure> {
     if !ids.is_empty() {
         let found = select(sql, condition, &[Value::ids(ids)]).await?;
-        relations.conversations.extend(found.into_iter().map(|conversation| (conversation.id, conversation)));
+        relations.conversations.extend(
+            found
+                .into_iter()
+                .map(|conversation| (conversation.id, conversation)),
+        );
     }
     Ok(())
 }
@@ -104,25 +135,35 @@ pub async fn steered_turn(sql: &Sql<'_>, id: TaskId) -> Result<SteeredTurn, Fail
     Ok(SteeredTurn {
         notes: notes::with_predecessors(sql, &task).await?,
         parts: streams::fold(sql, id).await?.into_parts(),
-        balance: ledger::balance(sql, Account::Agent(task.client)).await?.available,
+        balance: ledger::balance(sql, Account::Agent(task.client))
+            .await?
+            .available,
         task,
     })
 }
 
 /// Fails with `AlreadyExists` if another transaction has just created one of the new conversations.
 pub async fn write(sql: &Sql<'_>, changes: &ConversationChanges) -> Result<(), Failure> {
-    let mut versions: BTreeMap<TaskId, u64> =
-        changes.turns.iter().map(|change| (change.task, change.version)).collect();
+    let mut versions: BTreeMap<TaskId, u64> = changes
+        .turns
+        .iter()
+        .map(|change| (change.task, change.version))
+        .collect();
     for turn in &changes.new_turns {
         versions.remove(&turn.position.task);
     }
     let mut writes = Writes::default();
     writes.add(&INSERT, changes.created.iter().map(inserted));
     writes.add(&UPDATE, changes.updated.iter().map(updated));
-    writes.add(&history::INSERT, changes.new_turns.iter().map(history::inserted));
+    writes.add(
+        &history::INSERT,
+        changes.new_turns.iter().map(history::inserted),
+    );
     writes.add(
         "UPDATE turns SET version = ?2 WHERE task IN (?1)",
-        versions.into_iter().map(|(task, version)| Vec::from(values![task, version])),
+        versions
+            .into_iter()
+            .map(|(task, version)| Vec::from(values![task, version])),
     );
     writes.run(sql).await?;
     Box::pin(removal::carry(sql, &changes.carried_instructions)).await?;

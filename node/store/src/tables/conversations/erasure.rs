@@ -32,14 +32,21 @@ fn first_id_at(time: Timestamp) -> TaskId {
     TaskId::new(time, [0; 10])
 }
 
-pub async fn due(sql: &Sql<'_>, idle_since: Timestamp, limit: usize) -> Result<Vec<ConversationId>, Failure> {
+pub async fn due(
+    sql: &Sql<'_>,
+    idle_since: Timestamp,
+    limit: usize,
+) -> Result<Vec<ConversationId>, Failure> {
     let list = "SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = true ORDER BY id LIMIT ?2) AS marked UNION ALL
         SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = false AND last_turn < ?1 AND open_turns = '[]'
             AND NOT EXISTS (SELECT 1 FROM tasks WHERE conversation = conversations.id AND parent IS NOT NULL AND ended_at IS NULL)
             ORDER BY last_turn LIMIT ?2) AS idle";
     // Each transaction that erases some of their tasks looks at all of these conversations.
     let limit = limit.min(8 * tasks_max(sql.dialect()));
-    sql.many(list, &values![first_id_at(idle_since), limit], |row| row.take()).await
+    sql.many(list, &values![first_id_at(idle_since), limit], |row| {
+        row.take()
+    })
+    .await
 }
 
 pub async fn mark(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, Failure> {
@@ -61,18 +68,23 @@ pub async fn mark_idle(
     let query = "SELECT conversation FROM tasks WHERE conversation = ANY(?1) AND parent IS NOT NULL AND ended_at IS NULL";
     let with_open_child: Vec<ConversationId> = sql.many(query, &ids, |row| row.take()).await?;
     found.retain(|one| {
-        one.is_deleted || one.last_turn < first_id_at(idle_since) && !with_open_child.contains(&one.id)
+        one.is_deleted
+            || one.last_turn < first_id_at(idle_since) && !with_open_child.contains(&one.id)
     });
     mark_locked(sql, &mut found).await.map(|()| found)
 }
 
 async fn mark_locked(sql: &Sql<'_>, conversations: &mut [Conversation]) -> Result<(), Failure> {
     let mut marked = Vec::new();
-    for conversation in conversations.iter_mut().filter(|conversation| !conversation.is_deleted) {
+    for conversation in conversations
+        .iter_mut()
+        .filter(|conversation| !conversation.is_deleted)
+    {
         conversation.is_deleted = true;
         marked.push(conversation.clone());
     }
-    sql.defer_each(&UPDATE, &marked.iter().map(updated).collect::<Vec<_>>()).await?;
+    sql.defer_each(&UPDATE, &marked.iter().map(updated).collect::<Vec<_>>())
+        .await?;
     count(sql, &marked, -1).await
 }
 
@@ -81,12 +93,17 @@ pub async fn erase_some(
     ids: &[ConversationId],
     locks: Locks,
 ) -> Result<Option<ErasedTasks>, Failure> {
-    let skip = if locks == Locks::Skip { " SKIP LOCKED" } else { "" };
+    let skip = if locks == Locks::Skip {
+        " SKIP LOCKED"
+    } else {
+        ""
+    };
     let lock = format!(
         "SELECT id FROM conversations WHERE id = ANY(?1) AND is_deleted IS TRUE ORDER BY id FOR UPDATE{skip}"
     );
-    let ids: Vec<ConversationId> =
-        sql.many(&lock, &[Value::ids(ids.iter().copied())], |row| row.take()).await?;
+    let ids: Vec<ConversationId> = sql
+        .many(&lock, &[Value::ids(ids.iter().copied())], |row| row.take())
+        .await?;
     if ids.is_empty() {
         return Ok(None);
     }
@@ -97,33 +114,58 @@ pub async fn erase_some(
         *WITHOUT_INPUT
     );
     let asked = [Value::ids(ids), tasks_max(sql.dialect()).into()];
-    let mut found: Vec<(Task, usize, usize)> =
-        sql.many(&list, &asked, |row| Ok((read_task(row)?, row.take()?, row.take()?))).await?;
+    let mut found: Vec<(Task, usize, usize)> = sql
+        .many(&list, &asked, |row| {
+            Ok((read_task(row)?, row.take()?, row.take()?))
+        })
+        .await?;
     if locks == Locks::Skip {
         let free = tasks::try_lock(sql, found.iter().map(|(task, ..)| task.id).collect()).await?;
         found.retain(|(task, ..)| free.contains(&task.id));
     }
     let is_done = found.is_empty() && locks == Locks::Skip;
-    let (mut ended, open): (Vec<_>, Vec<_>) =
-        found.into_iter().partition(|(task, ..)| task.status.is_final());
+    let (mut ended, open): (Vec<_>, Vec<_>) = found
+        .into_iter()
+        .partition(|(task, ..)| task.status.is_final());
     let documents: Vec<_> = ended.iter().map(|(task, _, kib)| (task.id, *kib)).collect();
-    ended.truncate(stream_expiry::first_within(&documents, DOCUMENT_KIB_MAX).0.len().max(1));
-    let sizes: Vec<_> = ended.iter().map(|(task, chunks, _)| (task.id, *chunks)).collect();
+    ended.truncate(
+        stream_expiry::first_within(&documents, DOCUMENT_KIB_MAX)
+            .0
+            .len()
+            .max(1),
+    );
+    let sizes: Vec<_> = ended
+        .iter()
+        .map(|(task, chunks, _)| (task.id, *chunks))
+        .collect();
     let (erased, _) = stream_expiry::first_within(&sizes, CHUNKS_MAX);
     ended.truncate(erased.len());
     match sizes.first() {
         Some((long, _)) if erased.is_empty() => {
             _ = Box::pin(stream_expiry::drop_chunks(sql, *long, CHUNKS_MAX)).await?
         }
-        Some(_) => Box::pin(erase(sql, ended.into_iter().map(|(task, ..)| task).collect())).await?,
+        Some(_) => {
+            Box::pin(erase(
+                sql,
+                ended.into_iter().map(|(task, ..)| task).collect(),
+            ))
+            .await?
+        }
         None => {}
     }
     let delete = "DELETE FROM conversations WHERE id = ANY(?1)
         AND (SELECT 1 FROM turns WHERE conversation = conversations.id LIMIT 1) IS NULL
         AND (SELECT 1 FROM tasks WHERE conversation = conversations.id AND parent IS NOT NULL LIMIT 1) IS NULL RETURNING id, version";
-    versions::note_deleted(sql, sql.many(delete, &asked[..1], |row| Ok((row.take()?, row.take()?))).await?)
-        .await?;
-    Ok((!is_done).then(|| ErasedTasks { erased, open: open.into_iter().map(|(task, ..)| task.id).collect() }))
+    versions::note_deleted(
+        sql,
+        sql.many(delete, &asked[..1], |row| Ok((row.take()?, row.take()?)))
+            .await?,
+    )
+    .await?;
+    Ok((!is_done).then(|| ErasedTasks {
+        erased,
+        open: open.into_iter().map(|(task, ..)| task.id).collect(),
+    }))
 }
 
 async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), Failure> {
@@ -132,12 +174,27 @@ async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), Failure> {
     stream_expiry::drop_streams(sql, &ids).await?;
     tasks::erase_copies(sql, &ids).await?;
     let ids = [Value::ids(ids)];
-    let saved =
-        ["worker_checkpoints", "task_checkpoints", "steps", "cleanups", "task_logs", "answered_questions"];
-    for table in
-        ["turns", "turn_parts", "turn_states", "notes", "task_events", "callbacks"].into_iter().chain(saved)
+    let saved = [
+        "worker_checkpoints",
+        "task_checkpoints",
+        "steps",
+        "cleanups",
+        "task_logs",
+        "answered_questions",
+    ];
+    for table in [
+        "turns",
+        "turn_parts",
+        "turn_states",
+        "notes",
+        "task_events",
+        "callbacks",
+    ]
+    .into_iter()
+    .chain(saved)
     {
-        sql.defer(&format!("DELETE FROM {table} WHERE task = ANY(?1)"), &ids).await?;
+        sql.defer(&format!("DELETE FROM {table} WHERE task = ANY(?1)"), &ids)
+            .await?;
     }
     for record in ended.iter_mut().filter_map(|task| task.queue.as_mut()) {
         // The name may be used again, and the id with it.
@@ -146,14 +203,26 @@ async fn erase(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), Failure> {
         record.schedule = None;
         record.is_erased = true;
     }
-    sql.defer("UPDATE timeline SET message = NULL WHERE task = ANY(?1) AND message IS NOT NULL", &ids)
-        .await?;
+    sql.defer(
+        "UPDATE timeline SET message = NULL WHERE task = ANY(?1) AND message IS NOT NULL",
+        &ids,
+    )
+    .await?;
     // The tags and the amounts stay, or an end user could take their cost out of their organisation's sums.
-    sql.defer("UPDATE task_usage SET step = NULL WHERE task = ANY(?1)", &ids).await?;
+    sql.defer(
+        "UPDATE task_usage SET step = NULL WHERE task = ANY(?1)",
+        &ids,
+    )
+    .await?;
     let erase = "UPDATE tasks SET input = 'null', output = NULL, error = ?2, progress_message = NULL, metadata = NULL,
         has_chunks = false, claims = NULL, conversation = NULL, queue = ?3, updated_at = updated_at + 1 WHERE id IN (?1)";
     let row = |task: &Task| {
-        Vec::from(values![task.id, task.error.as_ref().map(bare_error), task.queue.as_ref().map(Json::of)])
+        Vec::from(values![
+            task.id,
+            task.error.as_ref().map(bare_error),
+            task.queue.as_ref().map(Json::of)
+        ])
     };
-    sql.defer_each(erase, &ended.iter().map(row).collect::<Vec<_>>()).await
+    sql.defer_each(erase, &ended.iter().map(row).collect::<Vec<_>>())
+        .await
 }

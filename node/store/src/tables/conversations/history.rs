@@ -22,7 +22,8 @@ use crate::tables::tasks::damaged::{self, LOST_PARTS};
 use crate::tables::tasks::reads;
 use crate::tables::tasks::{notes, retries};
 
-const COLUMNS: &str = "task, depth, conversation, previous, key, message_fingerprint, message_id, version";
+const COLUMNS: &str =
+    "task, depth, conversation, previous, key, message_fingerprint, message_id, version";
 
 /// Takes [`inserted`].
 pub(super) static INSERT: LazyLock<String> =
@@ -48,7 +49,10 @@ pub(super) async fn entries(
 ) -> Result<Vec<TurnEntry>, Failure> {
     let read = |row: &mut Row<'_>| {
         Ok(TurnEntry {
-            position: Position { task: row.take()?, depth: row.take()? },
+            position: Position {
+                task: row.take()?,
+                depth: row.take()?,
+            },
             conversation: row.take()?,
             previous: row.take()?,
             key: row.take()?,
@@ -57,7 +61,12 @@ pub(super) async fn entries(
             version: row.take()?,
         })
     };
-    sql.many(&format!("SELECT {COLUMNS} FROM turns WHERE {condition}"), values, read).await
+    sql.many(
+        &format!("SELECT {COLUMNS} FROM turns WHERE {condition}"),
+        values,
+        read,
+    )
+    .await
 }
 
 pub(super) async fn find(
@@ -70,15 +79,27 @@ pub(super) async fn find(
             TurnName::Task(task) => entries(sql, "task = ?1", &values![*task]).await?,
             TurnName::After(previous) => {
                 let after = previous.map_or(*id.as_bytes(), |previous| *previous.as_bytes());
-                entries(sql, "coalesce(previous, conversation) = ?1", &values![after]).await?
+                entries(
+                    sql,
+                    "coalesce(previous, conversation) = ?1",
+                    &values![after],
+                )
+                .await?
             }
             TurnName::Key(key) => entries(sql, "key = ?1", &values![stored_key(id, key)]).await?,
             TurnName::Message(message) => {
-                entries(sql, "conversation = ?1 AND message_id = ?2", &values![id, message]).await?
+                entries(
+                    sql,
+                    "conversation = ?1 AND message_id = ?2",
+                    &values![id, message],
+                )
+                .await?
             }
         };
-        if let Some(newest) =
-            found.into_iter().filter(|entry| entry.conversation == id).max_by_key(|entry| entry.position.task)
+        if let Some(newest) = found
+            .into_iter()
+            .filter(|entry| entry.conversation == id)
+            .max_by_key(|entry| entry.position.task)
         {
             return Ok(Some(newest));
         }
@@ -93,7 +114,11 @@ const PATH: &str = "WITH RECURSIVE path (id, distance) AS (SELECT ?1::uuid, 0::b
 
 async fn depth(sql: &Sql<'_>, conversation: ConversationId, task: TaskId) -> Result<u32, Failure> {
     let entry = entries(sql, "task = ?1", &values![task]).await?.pop();
-    Ok(entry.filter(|entry| entry.conversation == conversation).ok_or(StoreError::NotFound)?.position.depth)
+    Ok(entry
+        .filter(|entry| entry.conversation == conversation)
+        .ok_or(StoreError::NotFound)?
+        .position
+        .depth)
 }
 
 /// How far `earlier` lies before the request's turn, which has the depth `total`. `NotFound` unless it is on that turn's
@@ -109,18 +134,29 @@ async fn distance(
     }
     let distance = total.saturating_sub(depth(sql, request.conversation, earlier).await?);
     let on_path = format!("{PATH} SELECT 1 FROM path WHERE id = ?3");
-    sql.one(&on_path, &values![request.task, distance, earlier], |_| Ok(())).await?;
+    sql.one(&on_path, &values![request.task, distance, earlier], |_| {
+        Ok(())
+    })
+    .await?;
     Ok(distance)
 }
 
 pub(super) async fn first_turn(sql: &Sql<'_>, task: TaskId) -> Result<TaskId, Failure> {
-    let query = format!("{PATH} SELECT id FROM path WHERE id IS NOT NULL ORDER BY distance DESC LIMIT 1");
-    sql.one(&query, &values![task, u32::MAX], |row| row.take()).await
+    let query =
+        format!("{PATH} SELECT id FROM path WHERE id IS NOT NULL ORDER BY distance DESC LIMIT 1");
+    sql.one(&query, &values![task, u32::MAX], |row| row.take())
+        .await
 }
 
-pub(super) async fn path(sql: &Sql<'_>, request: &HistoryRequest) -> Result<Page<StoredTurn>, Failure> {
+pub(super) async fn path(
+    sql: &Sql<'_>,
+    request: &HistoryRequest,
+) -> Result<Page<StoredTurn>, Failure> {
     let depth = depth(sql, request.conversation, request.task).await?;
-    let mut total = request.window.last.map_or(depth, |last| depth.min(last.saturating_add(1)));
+    let mut total = request
+        .window
+        .last
+        .map_or(depth, |last| depth.min(last.saturating_add(1)));
     if let Some(after) = request.window.after {
         total = total.min(distance(sql, request, depth, after).await?);
     }
@@ -133,7 +169,11 @@ pub(super) async fn path(sql: &Sql<'_>, request: &HistoryRequest) -> Result<Page
         FROM path WHERE id IS NOT NULL ORDER BY distance"
     );
     let sizes: Vec<(TaskId, usize)> = sql
-        .many(&sizes, &values![newest, request.page.limit.min(older)], |row| Ok((row.take()?, row.take()?)))
+        .many(
+            &sizes,
+            &values![newest, request.page.limit.min(older)],
+            |row| Ok((row.take()?, row.take()?)),
+        )
         .await?;
     let mut ids = Vec::new();
     let mut bytes = 0;
@@ -145,11 +185,19 @@ pub(super) async fn path(sql: &Sql<'_>, request: &HistoryRequest) -> Result<Page
         ids.push(*id);
     }
     let next = sizes.get(ids.len()).map(|(id, _)| *id.as_bytes());
-    Ok(Page { items: turns(sql, request, &ids).await?, total: total.into(), next })
+    Ok(Page {
+        items: turns(sql, request, &ids).await?,
+        total: total.into(),
+        next,
+    })
 }
 
 /// In the order of `ids`.
-async fn turns(sql: &Sql<'_>, request: &HistoryRequest, ids: &[TaskId]) -> Result<Vec<StoredTurn>, Failure> {
+async fn turns(
+    sql: &Sql<'_>,
+    request: &HistoryRequest,
+    ids: &[TaskId],
+) -> Result<Vec<StoredTurn>, Failure> {
     let list = format!(
         "SELECT {}, (SELECT parts FROM turn_parts WHERE task = tasks.id AND ?2), (SELECT last_seq FROM turn_parts WHERE task = tasks.id),
             (SELECT previous FROM turns WHERE task = tasks.id)
@@ -158,45 +206,75 @@ async fn turns(sql: &Sql<'_>, request: &HistoryRequest, ids: &[TaskId]) -> Resul
     );
     let read = |row: &mut Row<'_>| {
         let mut task = read_task(row)?;
-        let parts = row.cell()?.json_or(LOST_PARTS, Damage::of("turn_parts", task.id));
-        let folded = parts.zip(row.take()?).map(|(parts, last_seq)| Folded { parts, last_seq });
+        let parts = row
+            .cell()?
+            .json_or(LOST_PARTS, Damage::of("turn_parts", task.id));
+        let folded = parts
+            .zip(row.take()?)
+            .map(|(parts, last_seq)| Folded { parts, last_seq });
         // The substitute for a damaged record lacks this link.
         if let Some(record) = &mut task.queue {
             record.links.previous = row.take()?;
         }
-        Ok(StoredTurn { task, folded, siblings: Vec::new() })
+        Ok(StoredTurn {
+            task,
+            folded,
+            siblings: Vec::new(),
+        })
     };
-    let mut turns =
-        sql.many(&list, &[Value::ids(ids.iter().copied()), request.with_parts.into()], read).await?;
+    let mut turns = sql
+        .many(
+            &list,
+            &[Value::ids(ids.iter().copied()), request.with_parts.into()],
+            read,
+        )
+        .await?;
     turns.sort_by_cached_key(|turn| ids.iter().position(|id| *id == turn.task.id));
     let follows = |turn: &StoredTurn| {
-        let previous = turn.task.queue.as_ref().and_then(|record| record.links.previous);
-        previous.map_or(*request.conversation.as_bytes(), |previous| *previous.as_bytes())
+        let previous = turn
+            .task
+            .queue
+            .as_ref()
+            .and_then(|record| record.links.previous);
+        previous.map_or(*request.conversation.as_bytes(), |previous| {
+            *previous.as_bytes()
+        })
     };
     let list = "SELECT coalesce(previous, conversation), task FROM turns WHERE coalesce(previous, conversation) = ANY(?1)";
     let wanted = [Value::Ids(turns.iter().map(follows).collect())];
-    let mut siblings: Vec<([u8; 16], TaskId)> =
-        sql.many(list, &wanted, |row| Ok((row.take()?, row.take()?))).await?;
+    let mut siblings: Vec<([u8; 16], TaskId)> = sql
+        .many(list, &wanted, |row| Ok((row.take()?, row.take()?)))
+        .await?;
     siblings.sort_unstable();
     for turn in &mut turns {
         let own = follows(turn);
-        turn.siblings = siblings.iter().filter(|(after, _)| *after == own).map(|(_, task)| *task).collect();
+        turn.siblings = siblings
+            .iter()
+            .filter(|(after, _)| *after == own)
+            .map(|(_, task)| *task)
+            .collect();
     }
     Ok(turns)
 }
 
 /// Does nothing if the turn has its fold already, or was erased.
 pub(super) async fn save_fold(sql: &Sql<'_>, task: TaskId, folded: &Folded) -> Result<(), Failure> {
-    if sql.exists("SELECT 1 FROM turns WHERE task = ?1 FOR KEY SHARE", &values![task]).await? {
+    if sql
+        .exists(
+            "SELECT 1 FROM turns WHERE task = ?1 FOR KEY SHARE",
+            &values![task],
+        )
+        .await?
+    {
         insert_fold(sql, task, folded).await?;
     }
     Ok(())
 }
 
 async fn insert_fold(sql: &Sql<'_>, task: TaskId, folded: &Folded) -> Result<(), Failure> {
-    let insert =
-        "INSERT INTO turn_parts (task, last_seq, parts) VALUES (?1, ?2, ?3) ON CONFLICT (task) DO NOTHING";
-    sql.defer(insert, &values![task, folded.last_seq, &folded.parts]).await
+    let insert = "INSERT INTO turn_parts (task, last_seq, parts) VALUES (?1, ?2, ?3) ON CONFLICT (task) DO NOTHING";
+    sql.defer(insert, &values![task, folded.last_seq, &folded.parts])
+        .await
 }
 
 const CHILD_FOLD_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -214,8 +292,10 @@ pub async fn preserve(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), Failure> {
              AND (SELECT p.status FROM tasks p WHERE p.id = t.parent) <> 'completed')",
         *WITHOUT_INPUT
     );
-    for tasks in
-        sql.many(&needed, &[Value::ids(ids.iter().copied())], read_task).await?.chunks(FOLDED_AT_ONCE)
+    for tasks in sql
+        .many(&needed, &[Value::ids(ids.iter().copied())], read_task)
+        .await?
+        .chunks(FOLDED_AT_ONCE)
     {
         let mut folds = Vec::new();
         for task in tasks {
@@ -243,7 +323,10 @@ async fn preserve_one(sql: &Sql<'_>, task: &Task) -> Result<(), Failure> {
         }
     };
     streams::each_chunk(sql, id, add).await?;
-    let is_relayed = task.queue.as_ref().is_some_and(|record| record.wakes_parent);
+    let is_relayed = task
+        .queue
+        .as_ref()
+        .is_some_and(|record| record.wakes_parent);
     if fold.bytes > CHILD_FOLD_BYTES_MAX || task.output != Some(Json::null()) && !is_relayed {
         return Ok(());
     }
@@ -262,9 +345,17 @@ pub(super) async fn last_user_turn(sql: &Sql<'_>, task: TaskId) -> Result<Option
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
         let record = damaged::record(row.cell()?, id, Links::default())?;
-        Ok(record.is_none_or(|record| !record.is_instruction).then_some(id))
+        Ok(record
+            .is_none_or(|record| !record.is_instruction)
+            .then_some(id))
     };
-    match sql.many(query, &values![task, INSTRUCTIONS_PASSED_MAX], read).await?.into_iter().flatten().next() {
+    match sql
+        .many(query, &values![task, INSTRUCTIONS_PASSED_MAX], read)
+        .await?
+        .into_iter()
+        .flatten()
+        .next()
+    {
         Some(id) => reads::without_input(sql, id).await.map(Some),
         None => Ok(None),
     }
@@ -278,16 +369,26 @@ pub(super) async fn first_follower(
     turn: TaskId,
     head: Position,
 ) -> Result<Option<TaskId>, Failure> {
-    let own = entries(sql, "task = ?1", &values![turn]).await?.pop().ok_or(StoreError::NotFound)?;
+    let own = entries(sql, "task = ?1", &values![turn])
+        .await?
+        .pop()
+        .ok_or(StoreError::NotFound)?;
     let query = format!(
         "{PATH} SELECT id, (SELECT {IS_INSTRUCTION} OR strpos(queue, '\"is_follow_up\":true') > 0 FROM tasks WHERE tasks.id = path.id)
         FROM path WHERE id IS NOT NULL ORDER BY distance DESC"
     );
     let distance = head.depth.saturating_sub(own.position.depth);
-    let path: Vec<(TaskId, bool)> =
-        sql.many(&query, &values![head.task, distance], |row| Ok((row.take()?, row.take()?))).await?;
-    let [(beside, _), (first, _), ..] = path[..] else { return Ok(None) };
-    let has_unrepeatable = path[1..].iter().any(|(_, is_unrepeatable)| *is_unrepeatable);
+    let path: Vec<(TaskId, bool)> = sql
+        .many(&query, &values![head.task, distance], |row| {
+            Ok((row.take()?, row.take()?))
+        })
+        .await?;
+    let [(beside, _), (first, _), ..] = path[..] else {
+        return Ok(None);
+    };
+    let has_unrepeatable = path[1..]
+        .iter()
+        .any(|(_, is_unrepeatable)| *is_unrepeatable);
     let is_same_work = retries::current(sql, beside).await?.unwrap_or(beside)
         == retries::current(sql, turn).await?.unwrap_or(turn);
     Ok(Some(first).filter(|_| has_unrepeatable && is_same_work))

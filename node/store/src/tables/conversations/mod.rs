@@ -46,14 +46,23 @@ const CHANGING: &str = "head, head_depth, last_turn, turn_count, open_turns, ver
 /// Takes [`inserted`].
 static INSERT: LazyLock<String> = LazyLock::new(|| {
     let columns = format!("owner, {FIXED}, {CHANGING}");
-    format!("INSERT INTO conversations ({columns}) VALUES ({})", marks(&columns))
+    format!(
+        "INSERT INTO conversations ({columns}) VALUES ({})",
+        marks(&columns)
+    )
 });
 
 /// Takes [`updated`].
 static UPDATE: LazyLock<String> = LazyLock::new(|| {
-    let changes: Vec<String> =
-        CHANGING.split(", ").zip(2..).map(|(name, mark)| format!("{name} = ?{mark}")).collect();
-    format!("UPDATE conversations SET {} WHERE id IN (?1)", changes.join(", "))
+    let changes: Vec<String> = CHANGING
+        .split(", ")
+        .zip(2..)
+        .map(|(name, mark)| format!("{name} = ?{mark}"))
+        .collect();
+    format!(
+        "UPDATE conversations SET {} WHERE id IN (?1)",
+        changes.join(", ")
+    )
 });
 
 /// The open turns of `?1`, in an order in which each gets to run: the held ones that are not cancelled come last.
@@ -65,11 +74,17 @@ fn read(row: &mut Row<'_>) -> Result<(Conversation, bool), Failure> {
     let mut is_intact = true;
     let conversation = Conversation {
         id: row.take()?,
-        owner: ConversationOwner { client: row.take()?, external_client: row.take()? },
+        owner: ConversationOwner {
+            client: row.take()?,
+            external_client: row.take()?,
+        },
         name: row.take()?,
         created_at: row.take()?,
         base_version: row.take()?,
-        head: row.take::<Option<_>>()?.zip(row.take()?).map(|(task, depth)| Position { task, depth }),
+        head: row
+            .take::<Option<_>>()?
+            .zip(row.take()?)
+            .map(|(task, depth)| Position { task, depth }),
         last_turn: row.take()?,
         turn_count: row.take()?,
         open: serde_json::from_slice(row.cell()?.bytes())
@@ -107,7 +122,14 @@ fn changing(conversation: &Conversation) -> impl IntoIterator<Item = Value<'_>> 
 }
 
 fn inserted(conversation: &Conversation) -> Vec<Value<'_>> {
-    let Conversation { id, owner, name, created_at, base_version, .. } = conversation;
+    let Conversation {
+        id,
+        owner,
+        name,
+        created_at,
+        base_version,
+        ..
+    } = conversation;
     let fixed = values![
         owner.id(),
         *id,
@@ -121,10 +143,17 @@ fn inserted(conversation: &Conversation) -> Vec<Value<'_>> {
 }
 
 fn updated(conversation: &Conversation) -> Vec<Value<'_>> {
-    values![conversation.id].into_iter().chain(changing(conversation)).collect()
+    values![conversation.id]
+        .into_iter()
+        .chain(changing(conversation))
+        .collect()
 }
 
-async fn select(sql: &Sql<'_>, condition: &str, values: &[Value<'_>]) -> Result<Vec<Conversation>, Failure> {
+async fn select(
+    sql: &Sql<'_>,
+    condition: &str,
+    values: &[Value<'_>],
+) -> Result<Vec<Conversation>, Failure> {
     let query = format!("SELECT {FIXED}, {CHANGING} FROM conversations WHERE {condition}");
     let mut found = Vec::new();
     for (mut conversation, is_intact) in sql.many(&query, values, read).await? {
@@ -140,7 +169,10 @@ async fn select(sql: &Sql<'_>, condition: &str, values: &[Value<'_>]) -> Result<
 
 /// Locks a conversation, even one that is deleted but not erased yet.
 async fn lock(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, Failure> {
-    Ok(select(sql, "id = ?1 FOR UPDATE", &values![id]).await?.pop().ok_or(StoreError::NotFound)?)
+    Ok(select(sql, "id = ?1 FOR UPDATE", &values![id])
+        .await?
+        .pop()
+        .ok_or(StoreError::NotFound)?)
 }
 
 /// Adds `change` to the counts of these conversations' owners and agents.
@@ -154,12 +186,24 @@ async fn count(sql: &Sql<'_>, conversations: &[Conversation], change: i64) -> Re
     row_counts::add(sql, row_counts::CONVERSATIONS, &changes).await
 }
 
-async fn list(sql: &Sql<'_>, owner: [u8; 16], request: &PageRequest) -> Result<Page<Conversation>, Failure> {
+async fn list(
+    sql: &Sql<'_>,
+    owner: [u8; 16],
+    request: &PageRequest,
+) -> Result<Page<Conversation>, Failure> {
     // `IS NOT TRUE`, because `= false` would let the planner choose the index of all conversations by age.
-    let newest = "owner = ?1 AND last_turn < ?2 AND is_deleted IS NOT TRUE ORDER BY last_turn DESC LIMIT ?3";
-    let items = select(sql, newest, &values![owner, before(request), page_rows(request)]).await?;
+    let newest =
+        "owner = ?1 AND last_turn < ?2 AND is_deleted IS NOT TRUE ORDER BY last_turn DESC LIMIT ?3";
+    let items = select(
+        sql,
+        newest,
+        &values![owner, before(request), page_rows(request)],
+    )
+    .await?;
     let total = row_counts::of(sql, row_counts::CONVERSATIONS, &owner).await?;
-    Ok(page(items, request.limit, total as u64, |conversation| *conversation.last_turn.as_bytes()))
+    Ok(page(items, request.limit, total as u64, |conversation| {
+        *conversation.last_turn.as_bytes()
+    }))
 }
 
 async fn search(
@@ -172,15 +216,26 @@ async fn search(
     let titles = "SELECT id, last_turn, title FROM conversations
         WHERE owner = ?1 AND last_turn < ?2 AND is_deleted IS NOT TRUE ORDER BY last_turn DESC LIMIT ?3";
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));
-    let rows: Vec<(ConversationId, [u8; 16], String)> =
-        sql.many(titles, &values![owner, before(request), SEARCHED_MAX + 1], read).await?;
+    let rows: Vec<(ConversationId, [u8; 16], String)> = sql
+        .many(
+            titles,
+            &values![owner, before(request), SEARCHED_MAX + 1],
+            read,
+        )
+        .await?;
     let searched = rows.iter().take(SEARCHED_MAX);
-    let found = searched.filter(|(_, _, title)| search.finds(title)).take(request.limit.saturating_add(1));
+    let found = searched
+        .filter(|(_, _, title)| search.finds(title))
+        .take(request.limit.saturating_add(1));
     let ids = [Value::ids(found.map(|(id, ..)| *id))];
     let items = select(sql, "id = ANY(?1) ORDER BY last_turn DESC", &ids).await?;
     let total = items.len().min(request.limit) as u64;
-    let mut page = page(items, request.limit, total, |conversation| *conversation.last_turn.as_bytes());
-    page.next = page.next.or_else(|| (rows.len() > SEARCHED_MAX).then(|| rows[SEARCHED_MAX - 1].1));
+    let mut page = page(items, request.limit, total, |conversation| {
+        *conversation.last_turn.as_bytes()
+    });
+    page.next = page
+        .next
+        .or_else(|| (rows.len() > SEARCHED_MAX).then(|| rows[SEARCHED_MAX - 1].1));
     Ok(page)
 }
 
@@ -190,8 +245,9 @@ async fn patch(
     patch: &ConversationPatch,
     now: Timestamp,
 ) -> Result<Result<Conversation, Refusal>, Failure> {
-    let mut conversation =
-        Some(lock(sql, id).await?).filter(|found| !found.is_deleted).ok_or(StoreError::NotFound)?;
+    let mut conversation = Some(lock(sql, id).await?)
+        .filter(|found| !found.is_deleted)
+        .ok_or(StoreError::NotFound)?;
     let head = history::entries(sql, "task = ?1", &values![patch.head_task_id]).await?;
     if let Err(refusal) = conversation.patch(patch, head.first(), now) {
         return Ok(Err(refusal));
@@ -203,8 +259,11 @@ async fn patch(
 #[async_trait]
 impl ConversationStore for SqlStore {
     async fn conversation(&self, id: ConversationId) -> StoreResult<Option<Conversation>> {
-        let mut found =
-            self.read_shared(transaction!(|sql| select(sql, "id = ?1", &values![id]).await)).await?;
+        let mut found = self
+            .read_shared(transaction!(
+                |sql| select(sql, "id = ?1", &values![id]).await
+            ))
+            .await?;
         Ok(found.pop().filter(|found| !found.is_deleted))
     }
 
@@ -213,7 +272,8 @@ impl ConversationStore for SqlStore {
         owner: ConversationOwner,
         page: PageRequest,
     ) -> StoreResult<Page<Conversation>> {
-        self.read(transaction!(|sql| list(sql, owner.id(), &page).await)).await
+        self.read(transaction!(|sql| list(sql, owner.id(), &page).await))
+            .await
     }
 
     async fn search_conversations(
@@ -222,7 +282,10 @@ impl ConversationStore for SqlStore {
         words: TitleSearch,
         page: PageRequest,
     ) -> StoreResult<Page<Conversation>> {
-        self.read_list(transaction!(|sql| search(sql, owner.id(), &words, &page).await)).await
+        self.read_list(transaction!(
+            |sql| search(sql, owner.id(), &words, &page).await
+        ))
+        .await
     }
 
     async fn patch_conversation(
@@ -231,27 +294,35 @@ impl ConversationStore for SqlStore {
         change: ConversationPatch,
         now: Timestamp,
     ) -> StoreResult<Result<Conversation, Refusal>> {
-        self.write(transaction!(|sql| patch(sql, id, &change, now).await)).await
+        self.write(transaction!(|sql| patch(sql, id, &change, now).await))
+            .await
     }
 
     async fn history(&self, request: HistoryRequest) -> StoreResult<Page<StoredTurn>> {
-        self.read(transaction!(|sql| history::path(sql, &request).await)).await
+        self.read(transaction!(|sql| history::path(sql, &request).await))
+            .await
     }
 
     async fn last_user_turn(&self, task: TaskId) -> StoreResult<Option<Task>> {
-        self.read(transaction!(|sql| history::last_user_turn(sql, task).await)).await
+        self.read(transaction!(|sql| history::last_user_turn(sql, task).await))
+            .await
     }
 
     async fn first_follower(&self, turn: TaskId, head: Position) -> StoreResult<Option<TaskId>> {
-        self.read(transaction!(|sql| history::first_follower(sql, turn, head).await)).await
+        self.read(transaction!(
+            |sql| history::first_follower(sql, turn, head).await
+        ))
+        .await
     }
 
     async fn first_turn(&self, task: TaskId) -> StoreResult<TaskId> {
-        self.read(transaction!(|sql| history::first_turn(sql, task).await)).await
+        self.read(transaction!(|sql| history::first_turn(sql, task).await))
+            .await
     }
 
     async fn state_chain_before(&self, key: StateKey) -> StoreResult<Vec<StoredState>> {
-        self.read(transaction!(|sql| states::chain_before(sql, &key).await)).await
+        self.read(transaction!(|sql| states::chain_before(sql, &key).await))
+            .await
     }
 
     async fn keep_state(
@@ -260,11 +331,19 @@ impl ConversationStore for SqlStore {
         attempt: Option<u32>,
         state: StoredState,
     ) -> StoreResult<Result<(), Refusal>> {
-        self.write(transaction!(|sql| states::keep(sql, &key, attempt, &state).await)).await
+        self.write(transaction!(
+            |sql| states::keep(sql, &key, attempt, &state).await
+        ))
+        .await
     }
 
-    async fn find_turn(&self, id: ConversationId, names: Vec<TurnName>) -> StoreResult<Option<TurnEntry>> {
-        self.read(transaction!(|sql| history::find(sql, id, &names).await)).await
+    async fn find_turn(
+        &self,
+        id: ConversationId,
+        names: Vec<TurnName>,
+    ) -> StoreResult<Option<TurnEntry>> {
+        self.read(transaction!(|sql| history::find(sql, id, &names).await))
+            .await
     }
 
     async fn turns_changed(
@@ -274,14 +353,20 @@ impl ConversationStore for SqlStore {
         limit: usize,
     ) -> StoreResult<Vec<TurnEntry>> {
         const CHANGED: &str = "conversation = ?1 AND version > ?2 ORDER BY version LIMIT ?3";
-        self.read(
-            transaction!(|sql| history::entries(sql, CHANGED, &values![id, after_version, limit]).await),
+        self.read(transaction!(|sql| history::entries(
+            sql,
+            CHANGED,
+            &values![id, after_version, limit]
         )
-        .await
+        .await))
+            .await
     }
 
     async fn save_fold(&self, task: TaskId, folded: Folded) -> StoreResult<()> {
-        self.write(transaction!(|sql| history::save_fold(sql, task, &folded).await)).await
+        self.write(transaction!(
+            |sql| history::save_fold(sql, task, &folded).await
+        ))
+        .await
     }
 
     async fn conversations_to_delete(
@@ -289,11 +374,15 @@ impl ConversationStore for SqlStore {
         idle_since: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<ConversationId>> {
-        self.read(transaction!(|sql| erasure::due(sql, idle_since, limit).await)).await
+        self.read(transaction!(
+            |sql| erasure::due(sql, idle_since, limit).await
+        ))
+        .await
     }
 
     async fn delete_conversation(&self, id: ConversationId) -> StoreResult<Conversation> {
-        self.write(transaction!(|sql| erasure::mark(sql, id).await)).await
+        self.write(transaction!(|sql| erasure::mark(sql, id).await))
+            .await
     }
 
     async fn delete_idle_conversations(
@@ -301,7 +390,11 @@ impl ConversationStore for SqlStore {
         ids: Vec<ConversationId>,
         idle_since: Timestamp,
     ) -> StoreResult<Vec<Conversation>> {
-        self.write(transaction!(|sql| erasure::mark_idle(sql, &ids, idle_since).await)).await
+        self.write(transaction!(|sql| erasure::mark_idle(
+            sql, &ids, idle_since
+        )
+        .await))
+            .await
     }
 
     async fn remove_turn(
@@ -310,7 +403,10 @@ impl ConversationStore for SqlStore {
         task: TaskId,
         now: Timestamp,
     ) -> StoreResult<TurnRemoval> {
-        self.write(transaction!(|sql| removal::remove_turn(sql, id, task, now).await)).await
+        self.write(transaction!(
+            |sql| removal::remove_turn(sql, id, task, now).await
+        ))
+        .await
     }
 
     async fn erase_conversations(
@@ -318,6 +414,9 @@ impl ConversationStore for SqlStore {
         ids: Vec<ConversationId>,
         locks: Locks,
     ) -> StoreResult<Option<ErasedTasks>> {
-        self.write(transaction!(|sql| erasure::erase_some(sql, &ids, locks).await)).await
+        self.write(transaction!(
+            |sql| erasure::erase_some(sql, &ids, locks).await
+        ))
+        .await
     }
 }

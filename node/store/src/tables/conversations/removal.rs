@@ -22,7 +22,10 @@ pub async fn remove_turn(
     if !conversation.open.is_empty() {
         return Ok(TurnRemoval::Busy(conversation.open));
     }
-    let Some(turn) = history::entries(sql, "task = ?1", &values![task]).await?.pop() else {
+    let Some(turn) = history::entries(sql, "task = ?1", &values![task])
+        .await?
+        .pop()
+    else {
         return Ok(TurnRemoval::Removed);
     };
     if conversation.turn_count == 1 || conversation.is_deleted {
@@ -31,15 +34,21 @@ pub async fn remove_turn(
     // The states of later turns go too, since they may repeat what this turn has said.
     change_from(sql, task, "DELETE FROM turn_states").await?;
     bypass(sql, task, turn.previous).await?;
-    sql.execute("DELETE FROM turns WHERE task = ?1", &values![task]).await?;
+    sql.execute("DELETE FROM turns WHERE task = ?1", &values![task])
+        .await?;
     change_links(sql, task, |links| links.conversation = None).await?;
 
-    let head = conversation
-        .head
-        .map(|head| head.task)
-        .and_then(|head| if head == task { turn.previous } else { Some(head) });
-    conversation.head =
-        history::entries(sql, "task = ?1", &values![head]).await?.pop().map(|head| head.position);
+    let head = conversation.head.map(|head| head.task).and_then(|head| {
+        if head == task {
+            turn.previous
+        } else {
+            Some(head)
+        }
+    });
+    conversation.head = history::entries(sql, "task = ?1", &values![head])
+        .await?
+        .pop()
+        .map(|head| head.position);
     conversation.forget_turn(&reads::task(sql, task).await?.input, now);
     sql.execute(&UPDATE, &updated(&conversation)).await?;
     Ok(TurnRemoval::Removed)
@@ -48,35 +57,60 @@ pub async fn remove_turn(
 /// Makes a turn's successors follow its predecessor.
 async fn bypass(sql: &Sql<'_>, task: TaskId, previous: Option<TaskId>) -> Result<(), Failure> {
     change_from(sql, task, "UPDATE turns SET depth = depth - 1").await?;
-    let relink = "UPDATE turns SET previous = ?2 WHERE coalesce(previous, conversation) = ?1 RETURNING task";
-    for next in sql.many(relink, &values![task, previous], |row| row.take()).await? {
+    let relink =
+        "UPDATE turns SET previous = ?2 WHERE coalesce(previous, conversation) = ?1 RETURNING task";
+    for next in sql
+        .many(relink, &values![task, previous], |row| row.take())
+        .await?
+    {
         change_links(sql, next, |links| links.previous = previous).await?;
     }
     Ok(())
 }
 
 /// Takes waiting instructions out of their branch, and appends each to the turn that is given with it.
-pub(super) async fn carry(sql: &Sql<'_>, instructions: &[(TaskId, Position)]) -> Result<(), Failure> {
+pub(super) async fn carry(
+    sql: &Sql<'_>,
+    instructions: &[(TaskId, Position)],
+) -> Result<(), Failure> {
     // The last goes first, so that none has the others behind it.
     for (task, previous) in instructions.iter().rev() {
-        let former =
-            sql.one("SELECT previous FROM turns WHERE task = ?1", &values![*task], |row| row.take()).await?;
+        let former = sql
+            .one(
+                "SELECT previous FROM turns WHERE task = ?1",
+                &values![*task],
+                |row| row.take(),
+            )
+            .await?;
         bypass(sql, *task, former).await?;
-        sql.execute("UPDATE turns SET previous = NULL WHERE task = ?1", &values![*task]).await?;
+        sql.execute(
+            "UPDATE turns SET previous = NULL WHERE task = ?1",
+            &values![*task],
+        )
+        .await?;
         change_links(sql, *task, |links| links.previous = Some(previous.task)).await?;
     }
     let rows: Vec<_> = instructions
         .iter()
         .map(|(task, previous)| Vec::from(values![*task, previous.task, previous.depth + 1]))
         .collect();
-    sql.each("UPDATE turns SET previous = ?2, depth = ?3 WHERE task IN (?1)", &rows).await.map(drop)
+    sql.each(
+        "UPDATE turns SET previous = ?2, depth = ?3 WHERE task IN (?1)",
+        &rows,
+    )
+    .await
+    .map(drop)
 }
 
 /// Makes `turn` follow `retry`, which has the same depth as the turn that it has followed so far.
 pub(super) async fn move_behind(sql: &Sql<'_>, turn: TaskId, retry: TaskId) -> Result<(), Failure> {
     // These states lack what the retry will add. Without them, the next turn starts from the retry's state.
     change_from(sql, turn, "DELETE FROM turn_states").await?;
-    sql.execute("UPDATE turns SET previous = ?2 WHERE task = ?1", &values![turn, retry]).await?;
+    sql.execute(
+        "UPDATE turns SET previous = ?2 WHERE task = ?1",
+        &values![turn, retry],
+    )
+    .await?;
     change_links(sql, turn, |links| links.previous = Some(retry)).await
 }
 
@@ -90,9 +124,21 @@ async fn change_from(sql: &Sql<'_>, task: TaskId, change: &str) -> Result<(), Fa
     sql.execute(&statement, &values![task]).await.map(drop)
 }
 
-async fn change_links(sql: &Sql<'_>, task: TaskId, change: impl FnOnce(&mut Links)) -> Result<(), Failure> {
-    let Some(mut record) = reads::without_input(sql, task).await?.queue else { return Ok(()) };
+async fn change_links(
+    sql: &Sql<'_>,
+    task: TaskId,
+    change: impl FnOnce(&mut Links),
+) -> Result<(), Failure> {
+    let Some(mut record) = reads::without_input(sql, task).await?.queue else {
+        return Ok(());
+    };
     change(&mut record.links);
-    let update = "UPDATE tasks SET queue = ?2, conversation = ?3, updated_at = updated_at + 1 WHERE id = ?1";
-    sql.execute(update, &values![task, Json::of(&record), record.links.conversation]).await.map(drop)
+    let update =
+        "UPDATE tasks SET queue = ?2, conversation = ?3, updated_at = updated_at + 1 WHERE id = ?1";
+    sql.execute(
+        update,
+        &values![task, Json::of(&record), record.links.conversation],
+    )
+    .await
+    .map(drop)
 }

@@ -16,7 +16,10 @@ const HAS_STATE: &str =
     "coalesce((SELECT (SELECT status FROM tasks WHERE tasks.id = s.task) FROM turn_states s
     WHERE s.task = path.id AND name = ?2 AND (agent = ?3 OR owner = ?4)), '') = 'completed'";
 
-pub(super) async fn chain_before(sql: &Sql<'_>, key: &StateKey) -> Result<Vec<StoredState>, Failure> {
+pub(super) async fn chain_before(
+    sql: &Sql<'_>,
+    key: &StateKey,
+) -> Result<Vec<StoredState>, Failure> {
     let StateKey { task, name, keeper } = key;
     let list = format!(
         "WITH RECURSIVE path (id) AS (SELECT previous FROM turns WHERE task = ?1
@@ -25,7 +28,13 @@ pub(super) async fn chain_before(sql: &Sql<'_>, key: &StateKey) -> Result<Vec<St
             UNION SELECT (SELECT base FROM turn_states WHERE task = chain.id AND name = ?2) FROM chain)
         SELECT {COLUMNS} FROM turn_states WHERE task = ANY(ARRAY(SELECT id FROM chain)) AND name = ?2 ORDER BY number"
     );
-    let chain = sql.many(&list, &values![*task, name, keeper.agent, keeper.owner], read).await?;
+    let chain = sql
+        .many(
+            &list,
+            &values![*task, name, keeper.agent, keeper.owner],
+            read,
+        )
+        .await?;
     for (place, stored) in chain.iter().enumerate() {
         if stored.delta.is_empty() || place == 0 && stored.base.is_some() {
             Damage::of("turn_states", stored.task).report();
@@ -41,27 +50,59 @@ pub(super) async fn keep(
     state: &StoredState,
 ) -> Result<Result<(), Refusal>, Failure> {
     let StateKey { task, name, keeper } = key;
-    sql.lock("SELECT 1 FROM tasks WHERE id = ?1 FOR NO KEY UPDATE", &values![*task]).await?;
-    if let Err(refusal) = check_worker(&reads::without_input(sql, *task).await?, keeper.agent, attempt) {
+    sql.lock(
+        "SELECT 1 FROM tasks WHERE id = ?1 FOR NO KEY UPDATE",
+        &values![*task],
+    )
+    .await?;
+    if let Err(refusal) = check_worker(
+        &reads::without_input(sql, *task).await?,
+        keeper.agent,
+        attempt,
+    ) {
         return Ok(Err(refusal));
     }
     let others = "SELECT count(*) FROM turn_states WHERE task = ?1 AND name <> ?2";
     if sql.count(others, &values![*task, name]).await? >= NAMES_MAX {
-        let message =
-            format!("a turn can save state under at most {NAMES_MAX} different names. Reuse an earlier name");
-        return Ok(Err(Refusal::field(ErrorCode::InvalidPayload, "name", message)));
+        let message = format!(
+            "a turn can save state under at most {NAMES_MAX} different names. Reuse an earlier name"
+        );
+        return Ok(Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            "name",
+            message,
+        )));
     }
     let insert = format!(
         "INSERT INTO turn_states (name, agent, owner, {COLUMNS}) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)
         ON CONFLICT (task, name) DO UPDATE SET agent = ?2, owner = ?3, number = ?5, base = ?6, checksum = ?7, delta = ?8"
     );
-    let StoredState { number, base, delta, .. } = state;
+    let StoredState {
+        number,
+        base,
+        delta,
+        ..
+    } = state;
     let checksum = crc32fast::hash(delta);
-    sql.execute(&insert, &values![name, keeper.agent, keeper.owner, *task, *number, *base, checksum, delta])
-        .await?;
+    sql.execute(
+        &insert,
+        &values![
+            name,
+            keeper.agent,
+            keeper.owner,
+            *task,
+            *number,
+            *base,
+            checksum,
+            delta
+        ],
+    )
+    .await?;
     Ok(Ok(()))
 }
 
 pub async fn delete(sql: &Sql<'_>, task: TaskId) -> Result<(), Failure> {
-    sql.execute("DELETE FROM turn_states WHERE task = ?1", &values![task]).await.map(drop)
+    sql.execute("DELETE FROM turn_states WHERE task = ?1", &values![task])
+        .await
+        .map(drop)
 }

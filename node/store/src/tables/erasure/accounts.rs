@@ -31,7 +31,12 @@ pub async fn open_tasks(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<Vec<Tas
             *WITHOUT_INPUT
         )
     });
-    sql.many(&format!("{given} UNION ALL {taken} LIMIT {ROWS_MAX}"), &list(accounts), read_task).await
+    sql.many(
+        &format!("{given} UNION ALL {taken} LIMIT {ROWS_MAX}"),
+        &list(accounts),
+        read_task,
+    )
+    .await
 }
 
 /// Returns whether more may be left.
@@ -47,7 +52,9 @@ pub async fn erase_some(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<bool, F
     close_apps_to_end_users(sql, accounts).await?;
     messages::keep_last_seq(sql).await?;
     for (table, rule) in catalog::erasure_rules() {
-        let Erased::WithAccount(key, condition) = rule else { continue };
+        let Erased::WithAccount(key, condition) = rule else {
+            continue;
+        };
         let delete = format!(
             "DELETE FROM {table} WHERE ({key}) IN (SELECT {key} FROM {table} WHERE {condition} LIMIT ?2)"
         );
@@ -63,11 +70,23 @@ pub async fn erase_some(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<bool, F
 /// For the apps whose end users act through one of these agents.
 async fn close_apps_to_end_users(sql: &Sql<'_>, agents: &[AccountId]) -> Result<(), Failure> {
     let bound = "SELECT body FROM apps WHERE id = ANY(ARRAY(SELECT app FROM app_agents WHERE agent = ANY(?1))) ORDER BY id FOR UPDATE";
-    for app in sql.many(bound, &list(agents), |row| row.document::<App>()).await? {
-        if app.end_users.as_ref().is_some_and(|settings| agents.contains(settings.agent_id.as_bytes())) {
+    for app in sql
+        .many(bound, &list(agents), |row| row.document::<App>())
+        .await?
+    {
+        if app
+            .end_users
+            .as_ref()
+            .is_some_and(|settings| agents.contains(settings.agent_id.as_bytes()))
+        {
             apps::save(
                 sql,
-                &App { end_users: None, signing_key: None, revision: app.revision + 1, ..app },
+                &App {
+                    end_users: None,
+                    signing_key: None,
+                    revision: app.revision + 1,
+                    ..app
+                },
                 None,
             )
             .await?;
@@ -77,13 +96,18 @@ async fn close_apps_to_end_users(sql: &Sql<'_>, agents: &[AccountId]) -> Result<
 }
 
 /// Money is checked again, because some may have arrived while the erasure began.
-pub async fn delete(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<Result<(), Unsettled>, Failure> {
+pub async fn delete(
+    sql: &Sql<'_>,
+    accounts: &[AccountId],
+) -> Result<Result<(), Unsettled>, Failure> {
     if let Some(unsettled) = ledger::unsettled(sql, accounts).await? {
         return Ok(Err(unsettled));
     }
     let ids: Vec<_> = accounts.iter().copied().map(AgentId::from_bytes).collect();
     tasks::erase_older_deliveries(sql, &ids).await?;
-    sql.execute("DELETE FROM agents WHERE id = ANY(?1)", &list(accounts)).await?;
-    sql.execute("DELETE FROM users WHERE id = ANY(?1)", &list(accounts)).await?;
+    sql.execute("DELETE FROM agents WHERE id = ANY(?1)", &list(accounts))
+        .await?;
+    sql.execute("DELETE FROM users WHERE id = ANY(?1)", &list(accounts))
+        .await?;
     Ok(Ok(()))
 }

@@ -26,13 +26,18 @@ pub async fn list(sql: &Sql<'_>) -> Result<Vec<Subject>, Failure> {
         "end_user" => Ok(Subject::EndUser(row.take()?, row.take()?)),
         _ => Err(broken()),
     };
-    sql.many("SELECT kind, id, name FROM erasures LIMIT 1000", &[], read).await
+    sql.many("SELECT kind, id, name FROM erasures LIMIT 1000", &[], read)
+        .await
 }
 
 /// An account that is being erased is not found, so that it cannot be let in again.
 pub async fn require_none(sql: &Sql<'_>, account: AccountId) -> Result<(), Failure> {
     let pending = "SELECT 1 FROM erasures WHERE kind <> 'end_user' AND id IN (?1, (SELECT owner FROM agents WHERE agents.id = ?1))";
-    if sql.exists(pending, &values![account]).await? { Err(StoreError::NotFound.into()) } else { Ok(()) }
+    if sql.exists(pending, &values![account]).await? {
+        Err(StoreError::NotFound.into())
+    } else {
+        Ok(())
+    }
 }
 
 /// A user comes after their agents.
@@ -40,7 +45,11 @@ pub async fn accounts(sql: &Sql<'_>, subject: &Subject) -> Result<Vec<AccountId>
     match subject {
         Subject::User(user) => {
             let mut accounts = sql
-                .many("SELECT id FROM agents WHERE owner = ?1 ORDER BY id", &values![*user], |row| row.take())
+                .many(
+                    "SELECT id FROM agents WHERE owner = ?1 ORDER BY id",
+                    &values![*user],
+                    |row| row.take(),
+                )
                 .await?;
             accounts.push(*user.as_bytes());
             Ok(accounts)
@@ -60,7 +69,9 @@ pub async fn begin(
             lock_user(sql, *user).await?;
             users::one(sql, *user).await?;
         }
-        Subject::Agent(agent) | Subject::EndUser(agent, _) => _ = agents::agent(sql, *agent).await?,
+        Subject::Agent(agent) | Subject::EndUser(agent, _) => {
+            _ = agents::agent(sql, *agent).await?
+        }
     }
     let accounts = accounts(sql, subject).await?;
     if let Some(unsettled) = ledger::unsettled(sql, &accounts).await? {
@@ -75,7 +86,11 @@ pub async fn begin(
 }
 
 /// Keeps these accounts from storing anything more. Returns the credentials that have ended.
-async fn stop(sql: &Sql<'_>, accounts: Vec<AccountId>, now: Timestamp) -> Result<Vec<CredentialId>, Failure> {
+async fn stop(
+    sql: &Sql<'_>,
+    accounts: Vec<AccountId>,
+    now: Timestamp,
+) -> Result<Vec<CredentialId>, Failure> {
     let values = values![Value::Ids(accounts), now];
     // A class that an agent registered before a user claimed that agent is the user's.
     let transfer = "UPDATE hosted_classes SET owner = coalesce((SELECT a.owner FROM agents a WHERE a.id = hosted_classes.owner), owner)
@@ -90,12 +105,18 @@ async fn stop(sql: &Sql<'_>, accounts: Vec<AccountId>, now: Timestamp) -> Result
     let revoke = "UPDATE credentials SET revoked_at = ?2 WHERE (agent = ANY(?1) OR user_id = ANY(?1)) AND revoked_at IS NULL RETURNING id";
     let mut ended: Vec<CredentialId> = sql.many(revoke, &values, |row| row.take()).await?;
     let app_keys = "SELECT id FROM app_keys WHERE revoked_at IS NULL AND app = ANY(ARRAY(SELECT id FROM apps WHERE owner = ANY(?1)))";
-    ended.extend(sql.many(app_keys, &values[..1], |row| row.take::<CredentialId>()).await?);
+    ended.extend(
+        sql.many(app_keys, &values[..1], |row| row.take::<CredentialId>())
+            .await?,
+    );
     Ok(ended)
 }
 
 pub async fn end(sql: &Sql<'_>, subject: &Subject) -> Result<(), Failure> {
-    sql.execute("DELETE FROM erasures WHERE kind = ?1 AND id = ?2 AND name = ?3", &key(subject))
-        .await
-        .map(drop)
+    sql.execute(
+        "DELETE FROM erasures WHERE kind = ?1 AND id = ?2 AND name = ?3",
+        &key(subject),
+    )
+    .await
+    .map(drop)
 }

@@ -53,18 +53,27 @@ pub async fn expired(
         FROM tasks t INDEXED BY tasks_to_expire WHERE ended_at IS NOT NULL AND (conversation IS NULL OR parent IS NOT NULL)
             AND ended_at < ?1 AND (ended_at, id) > (?2, ?3) ORDER BY ended_at, id LIMIT ?4";
     let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), row.take()?));
-    sql.many(query, &values![ended_before, after.0, after.1, limit], read).await
+    sql.many(query, &values![ended_before, after.0, after.1, limit], read)
+        .await
 }
 
 /// The open tasks among a task, its ancestors and its descendants.
 pub async fn open_relatives(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TaskId>, Failure> {
     let record = reads::without_input(sql, id).await?.queue;
-    let ancestors = record.map(|record| record.links.ancestors).unwrap_or_default();
-    let query = "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ?1
+    let ancestors = record
+        .map(|record| record.links.ancestors)
+        .unwrap_or_default();
+    let query =
+        "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ?1
             UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id)
         SELECT id FROM tree WHERE ended_at IS NULL
         UNION ALL SELECT id FROM tasks WHERE id = ANY(?2) AND ended_at IS NULL LIMIT ?3";
-    sql.many(query, &values![id, Value::ids(ancestors), NAMED_MAX], |row| row.take()).await
+    sql.many(
+        query,
+        &values![id, Value::ids(ancestors), NAMED_MAX],
+        |row| row.take(),
+    )
+    .await
 }
 
 struct SelectedTask {
@@ -73,14 +82,22 @@ struct SelectedTask {
     turn_of: Option<ConversationId>,
 }
 
-async fn find(sql: &Sql<'_>, condition: &str, values: &[Value<'_>]) -> Result<Vec<SelectedTask>, Failure> {
+async fn find(
+    sql: &Sql<'_>,
+    condition: &str,
+    values: &[Value<'_>],
+) -> Result<Vec<SelectedTask>, Failure> {
     // In a damaged store a turn may outlive its conversation, whose deletion would then be asked for without end.
     let query = format!(
         "SELECT id, ended_at IS NULL, (SELECT c.id FROM conversations c WHERE c.id = tasks.conversation AND tasks.parent IS NULL) AS turn_of
         FROM tasks WHERE {condition} LIMIT {TASKS_MAX}"
     );
     sql.many(&query, values, |row| {
-        Ok(SelectedTask { id: row.take()?, is_open: row.take()?, turn_of: row.take()? })
+        Ok(SelectedTask {
+            id: row.take()?,
+            is_open: row.take()?,
+            turn_of: row.take()?,
+        })
     })
     .await
 }
@@ -107,7 +124,10 @@ async fn selected(sql: &Sql<'_>, selection: &TaskSelection) -> Result<Vec<Select
 }
 
 /// Erases some of the selected tasks or their descendants, or says what has to happen first. `None` once none is left.
-pub async fn erase_some(sql: &Sql<'_>, selection: &TaskSelection) -> Result<Option<TaskBatch>, Failure> {
+pub async fn erase_some(
+    sql: &Sql<'_>,
+    selection: &TaskSelection,
+) -> Result<Option<TaskBatch>, Failure> {
     let mut generation = selected(sql, selection).await?;
     if generation.is_empty() {
         return Ok(None);
@@ -122,15 +142,22 @@ pub async fn erase_some(sql: &Sql<'_>, selection: &TaskSelection) -> Result<Opti
     }
     let mut leaves = Vec::new();
     while !generation.is_empty() {
-        let open: Vec<TaskId> = generation.iter().filter(|task| task.is_open).map(|task| task.id).collect();
+        let open: Vec<TaskId> = generation
+            .iter()
+            .filter(|task| task.is_open)
+            .map(|task| task.id)
+            .collect();
         if !open.is_empty() {
             return Ok(Some(TaskBatch::Open(open)));
         }
         leaves = generation.iter().map(|task| task.id).collect();
         generation = find(sql, "parent = ANY(?1) ORDER BY parent, id", &list(&leaves)).await?;
     }
-    sql.execute("DELETE FROM turns WHERE task = ANY(?1)", &list(&leaves)).await?;
-    Ok(Some(TaskBatch::Deleted(Box::pin(delete(sql, &leaves)).await?.0)))
+    sql.execute("DELETE FROM turns WHERE task = ANY(?1)", &list(&leaves))
+        .await?;
+    Ok(Some(TaskBatch::Deleted(
+        Box::pin(delete(sql, &leaves)).await?.0,
+    )))
 }
 
 /// The children that a worker made for another client's task are part of that task, and become that client's.
@@ -141,21 +168,37 @@ async fn transfer_children(
 ) -> Result<usize, Failure> {
     let transfer = "UPDATE tasks SET (client, client_owner) = (SELECT r.client, r.client_owner FROM tasks r WHERE r.id = tasks.root)
         WHERE id = ANY(?1) AND ended_at IS NOT NULL AND (SELECT r.client FROM tasks r WHERE r.id = tasks.root) <> ALL(?2)";
-    sql.execute(transfer, &[Value::ids(tasks.iter().map(|task| task.id)), Value::Ids(workers.to_vec())]).await
+    sql.execute(
+        transfer,
+        &[
+            Value::ids(tasks.iter().map(|task| task.id)),
+            Value::Ids(workers.to_vec()),
+        ],
+    )
+    .await
 }
 
 /// Erases what repeats the content of these locked tasks, and releases their files. No later erasure could find either.
 pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     files::deletion::release(sql, tasks).await?;
     let ids = list(tasks);
-    let handoffs: Vec<[u8; 16]> =
-        sql.many("SELECT message FROM handoffs WHERE task = ANY(?1)", &ids, |row| row.take()).await?;
+    let handoffs: Vec<[u8; 16]> = sql
+        .many(
+            "SELECT message FROM handoffs WHERE task = ANY(?1)",
+            &ids,
+            |row| row.take(),
+        )
+        .await?;
     if !handoffs.is_empty() {
         messages::keep_last_seq(sql).await?;
-        sql.execute("DELETE FROM messages WHERE id = ANY(?1)", &list(&handoffs)).await?;
+        sql.execute("DELETE FROM messages WHERE id = ANY(?1)", &list(&handoffs))
+            .await?;
     }
-    let mut subjects: Vec<[u8; 16]> =
-        sql.many("SELECT id FROM hirings WHERE task = ANY(?1)", &ids, |row| row.take()).await?;
+    let mut subjects: Vec<[u8; 16]> = sql
+        .many("SELECT id FROM hirings WHERE task = ANY(?1)", &ids, |row| {
+            row.take()
+        })
+        .await?;
     subjects.extend(handoffs);
     subjects.extend(tasks.iter().map(TaskId::as_bytes));
     idempotency::erase_responses(sql, &subjects, usize::MAX).await?;
@@ -165,42 +208,87 @@ pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure
 
 /// A cancellation is still delivered, without content, because it may be the only way to release what the task has booked.
 async fn erase_deliveries(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
-    let values = values![Value::ids(tasks.iter().copied()), EventKind::TaskCancelled.as_str()];
-    sql.defer("DELETE FROM deliveries WHERE subject = ANY(?1) AND event <> ?2", &values).await?;
+    let values = values![
+        Value::ids(tasks.iter().copied()),
+        EventKind::TaskCancelled.as_str()
+    ];
+    sql.defer(
+        "DELETE FROM deliveries WHERE subject = ANY(?1) AND event <> ?2",
+        &values,
+    )
+    .await?;
     let read = |row: &mut Row<'_>| {
         let id: [u8; 16] = row.take()?;
-        let data = row.cell()?.json_or("{}", Damage::somewhere_in("deliveries")).unwrap_or_else(Json::null);
+        let data = row
+            .cell()?
+            .json_or("{}", Damage::somewhere_in("deliveries"))
+            .unwrap_or_else(Json::null);
         Ok(Vec::from(values![id, without_content(&data)]))
     };
-    let blanked =
-        sql.many("SELECT id, data FROM deliveries WHERE subject = ANY(?1)", &values[..1], read).await?;
-    sql.each("UPDATE deliveries SET data = ?2 WHERE id IN (?1)", &blanked).await.map(drop)
+    let blanked = sql
+        .many(
+            "SELECT id, data FROM deliveries WHERE subject = ANY(?1)",
+            &values[..1],
+            read,
+        )
+        .await?;
+    sql.each("UPDATE deliveries SET data = ?2 WHERE id IN (?1)", &blanked)
+        .await
+        .map(drop)
 }
 
 /// Deliveries that an older node has queued have no subject, so their data is searched for these ids.
-pub async fn erase_older_deliveries(sql: &Sql<'_>, ids: &[impl ToString + Sync]) -> Result<(), Failure> {
-    let rows: Vec<_> = ids.iter().map(|id| Vec::from(values![id.to_string()])).collect();
-    sql.defer_each("DELETE FROM deliveries WHERE subject IS NULL AND strpos(data, ?1) > 0", &rows).await
+pub async fn erase_older_deliveries(
+    sql: &Sql<'_>,
+    ids: &[impl ToString + Sync],
+) -> Result<(), Failure> {
+    let rows: Vec<_> = ids
+        .iter()
+        .map(|id| Vec::from(values![id.to_string()]))
+        .collect();
+    sql.defer_each(
+        "DELETE FROM deliveries WHERE subject IS NULL AND strpos(data, ?1) > 0",
+        &rows,
+    )
+    .await
 }
 
 /// Locks tasks and their streams. Also waits for the responses that are being stored.
 pub async fn lock(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
-    sql.lock("SELECT 1 FROM streams WHERE task = ANY(?1) ORDER BY task FOR UPDATE", &list(tasks)).await?;
-    sql.lock("SELECT 1 FROM tasks WHERE id = ANY(?1) ORDER BY id FOR UPDATE", &list(tasks)).await
+    sql.lock(
+        "SELECT 1 FROM streams WHERE task = ANY(?1) ORDER BY task FOR UPDATE",
+        &list(tasks),
+    )
+    .await?;
+    sql.lock(
+        "SELECT 1 FROM tasks WHERE id = ANY(?1) ORDER BY id FOR UPDATE",
+        &list(tasks),
+    )
+    .await
 }
 
 /// Like [`lock`], without the tasks that another transaction has locked. Returns those that it has locked.
 pub async fn try_lock(sql: &Sql<'_>, mut tasks: Vec<TaskId>) -> Result<Vec<TaskId>, Failure> {
-    const TASKS: Lockable = Lockable { table: "tasks", key: "id", strength: "UPDATE" };
+    const TASKS: Lockable = Lockable {
+        table: "tasks",
+        key: "id",
+        strength: "UPDATE",
+    };
     let ids: Vec<_> = tasks.iter().map(|id| *id.as_bytes()).collect();
-    let (streams, rows) =
-        try_join(stream_expiry::STREAMS.try_lock(sql, ids.clone()), TASKS.try_lock(sql, ids)).await?;
+    let (streams, rows) = try_join(
+        stream_expiry::STREAMS.try_lock(sql, ids.clone()),
+        TASKS.try_lock(sql, ids),
+    )
+    .await?;
     tasks.retain(|id| !streams.contains(id.as_bytes()) && !rows.contains(id.as_bytes()));
     Ok(tasks)
 }
 
 /// Like [`delete`]. A task that another transaction has locked is left for a later run.
-pub async fn delete_unlocked(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>, bool), Failure> {
+pub async fn delete_unlocked(
+    sql: &Sql<'_>,
+    tasks: &[TaskId],
+) -> Result<(Vec<DeletedTask>, bool), Failure> {
     Box::pin(delete(sql, &try_lock(sql, tasks.to_vec()).await?)).await
 }
 
@@ -212,7 +300,11 @@ pub async fn delete(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(Vec<DeletedTask>
     );
     let read = |row: &mut Row<'_>| {
         Ok((
-            DeletedTask { id: row.take()?, owner: row.take()?, capability: row.take()? },
+            DeletedTask {
+                id: row.take()?,
+                owner: row.take()?,
+                capability: row.take()?,
+            },
             row.take()?,
             row.take()?,
         ))
@@ -252,7 +344,8 @@ async fn delete_rows(sql: &Sql<'_>, tasks: &[Value<'_>]) -> Result<(), Failure> 
     }
     for (table, rule) in catalog::erasure_rules() {
         if let Erased::WithTask(condition) = rule {
-            sql.defer(&format!("DELETE FROM {table} WHERE {condition}"), tasks).await?;
+            sql.defer(&format!("DELETE FROM {table} WHERE {condition}"), tasks)
+                .await?;
         }
     }
     Ok(())

@@ -14,10 +14,19 @@ const ENTRIES_MAX: usize = 20;
 
 /// Removes these agents from one team, and all members if one of them owns it. Returns who is out of which team; nobody
 /// once there is no such team.
-pub async fn leave_some(sql: &Sql<'_>, agents: &[AccountId]) -> Result<Vec<(TeamId, AgentId)>, Failure> {
-    let Some((id, agent)) = next_team(sql, agents).await? else { return Ok(Vec::new()) };
+pub async fn leave_some(
+    sql: &Sql<'_>,
+    agents: &[AccountId],
+) -> Result<Vec<(TeamId, AgentId)>, Failure> {
+    let Some((id, agent)) = next_team(sql, agents).await? else {
+        return Ok(Vec::new());
+    };
     let mut team: Team = sql
-        .one("SELECT body FROM teams WHERE id = ?1 FOR UPDATE", &values![id], |row| row.document())
+        .one(
+            "SELECT body FROM teams WHERE id = ?1 FOR UPDATE",
+            &values![id],
+            |row| row.document(),
+        )
         .await?;
     let mut removed = vec![agent];
     if team.owner == agent {
@@ -33,7 +42,10 @@ pub async fn leave_some(sql: &Sql<'_>, agents: &[AccountId]) -> Result<Vec<(Team
 }
 
 /// A team in which one of these agents is a member, has an entry or has opened a vote, and that agent.
-async fn next_team(sql: &Sql<'_>, agents: &[AccountId]) -> Result<Option<(TeamId, AgentId)>, Failure> {
+async fn next_team(
+    sql: &Sql<'_>,
+    agents: &[AccountId],
+) -> Result<Option<(TeamId, AgentId)>, Failure> {
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
     let indexed = "SELECT team, agent FROM team_members WHERE agent = ANY(?1)
         UNION ALL SELECT team, author FROM team_entries WHERE author = ANY(?1) LIMIT 1";
@@ -42,7 +54,12 @@ async fn next_team(sql: &Sql<'_>, agents: &[AccountId]) -> Result<Option<(TeamId
     }
     // Quotes in users' text are escaped, so only the field matches.
     let row = |agent: AgentId| Vec::from(values![agent, format!(r#"%"opened_by":"{agent}"%"#)]);
-    let rows: Vec<_> = agents.iter().copied().map(AgentId::from_bytes).map(row).collect();
+    let rows: Vec<_> = agents
+        .iter()
+        .copied()
+        .map(AgentId::from_bytes)
+        .map(row)
+        .collect();
     let voting = "SELECT id, ?1::uuid FROM teams WHERE due_at > 0 AND body LIKE ?2 LIMIT 1";
     Ok(sql.each_returning(voting, &rows, read).await?.pop())
 }
@@ -51,10 +68,17 @@ async fn erase_entries(sql: &Sql<'_>, team: TeamId, author: AgentId) -> Result<(
     let delete = "DELETE FROM team_entries WHERE team = ?1 AND id = ANY(ARRAY(
         SELECT id FROM team_entries WHERE author = ?2 AND team = ?1 LIMIT ?3)) RETURNING id, octet_length(body)::bigint";
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
-    let deleted: Vec<(EntryId, i64)> = sql.many(delete, &values![team, author, ENTRIES_MAX], read).await?;
-    let entries = Value::ids(deleted.iter().map(|(id, _)| *id));
-    sql.execute("DELETE FROM team_terms WHERE team = ?1 AND entry = ANY(?2)", &values![team, entries])
+    let deleted: Vec<(EntryId, i64)> = sql
+        .many(delete, &values![team, author, ENTRIES_MAX], read)
         .await?;
+    let entries = Value::ids(deleted.iter().map(|(id, _)| *id));
+    sql.execute(
+        "DELETE FROM team_terms WHERE team = ?1 AND entry = ANY(?2)",
+        &values![team, entries],
+    )
+    .await?;
     let bytes: i64 = deleted.iter().map(|(_, bytes)| bytes).sum();
-    teams::add(sql, team, -whole(deleted.len()), -bytes).await.map(drop)
+    teams::add(sql, team, -whole(deleted.len()), -bytes)
+        .await
+        .map(drop)
 }

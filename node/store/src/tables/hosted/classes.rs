@@ -21,18 +21,27 @@ fn read(row: &mut Row<'_>) -> Result<AgentClass, Failure> {
         1 => Access::Credential,
         _ => Access::Owner,
     };
-    Ok(AgentClass { name, owner, access, access_min, instances: row.take()? })
+    Ok(AgentClass {
+        name,
+        owner,
+        access,
+        access_min,
+        instances: row.take()?,
+    })
 }
 
 pub async fn of_owner(sql: &Sql<'_>, owner: ClassOwner) -> Result<Vec<SmolStr>, Failure> {
-    sql.many("SELECT class FROM hosted_classes WHERE owner = ?1 ORDER BY class", &values![owner], |row| {
-        row.take()
-    })
+    sql.many(
+        "SELECT class FROM hosted_classes WHERE owner = ?1 ORDER BY class",
+        &values![owner],
+        |row| row.take(),
+    )
     .await
 }
 
 pub async fn one(sql: &Sql<'_>, name: &str) -> Result<Option<AgentClass>, Failure> {
-    sql.optional(&format!("{SELECT} WHERE class = ?1"), &values![name], read).await
+    sql.optional(&format!("{SELECT} WHERE class = ?1"), &values![name], read)
+        .await
 }
 
 pub async fn claim(
@@ -43,17 +52,28 @@ pub async fn claim(
     most: usize,
 ) -> Result<AgentClass, Failure> {
     let first = *owners.first().ok_or(StoreError::NotFound)?;
-    let claim = "INSERT INTO hosted_classes (class, owner) VALUES (?1, ?2) ON CONFLICT (class) DO NOTHING";
+    let claim =
+        "INSERT INTO hosted_classes (class, owner) VALUES (?1, ?2) ON CONFLICT (class) DO NOTHING";
     if sql.execute(claim, &values![name, first]).await? > 0
-        && sql.count("SELECT count(*) FROM hosted_classes WHERE owner = ?1", &values![first]).await?
+        && sql
+            .count(
+                "SELECT count(*) FROM hosted_classes WHERE owner = ?1",
+                &values![first],
+            )
+            .await?
             > most as u64
     {
         return Err(StoreError::LimitReached.into());
     }
     let mut class = one(sql, name).await?.ok_or(StoreError::NotFound)?;
     if class.access != access && owners.contains(&class.owner) {
-        let change = "UPDATE hosted_classes SET needs_credential = ?2, owner_only = ?3 WHERE class = ?1";
-        sql.execute(change, &values![name, access != Access::Anyone, access == Access::Owner]).await?;
+        let change =
+            "UPDATE hosted_classes SET needs_credential = ?2, owner_only = ?3 WHERE class = ?1";
+        sql.execute(
+            change,
+            &values![name, access != Access::Anyone, access == Access::Owner],
+        )
+        .await?;
         class.access = access;
     }
     Ok(class)
@@ -67,11 +87,17 @@ pub async fn assign(
 ) -> Result<AgentClass, Failure> {
     let assign = "INSERT INTO hosted_classes (class, owner, access_min) VALUES (?1, ?2, ?3)
         ON CONFLICT (class) DO UPDATE SET owner = excluded.owner, access_min = excluded.access_min";
-    sql.execute(assign, &values![name, owner, access_min as i64]).await?;
+    sql.execute(assign, &values![name, owner, access_min as i64])
+        .await?;
     Ok(one(sql, name).await?.ok_or(StoreError::NotFound)?)
 }
 
-pub async fn purge_table(sql: &Sql<'_>, table: &str, name: &str, rows_max: usize) -> Result<usize, Failure> {
+pub async fn purge_table(
+    sql: &Sql<'_>,
+    table: &str,
+    name: &str,
+    rows_max: usize,
+) -> Result<usize, Failure> {
     let purge = format!(
         "DELETE FROM {table} WHERE ctid = ANY(ARRAY(SELECT ctid FROM {table} WHERE class = ?1 LIMIT ?2))"
     );
@@ -85,5 +111,10 @@ pub async fn purge(sql: &Sql<'_>, name: &str, rows_max: usize) -> Result<usize, 
             return Ok(purged);
         }
     }
-    sql.execute("DELETE FROM hosted_classes WHERE class = ?1", &values![name]).await.map(|_| 0)
+    sql.execute(
+        "DELETE FROM hosted_classes WHERE class = ?1",
+        &values![name],
+    )
+    .await
+    .map(|_| 0)
 }

@@ -13,28 +13,51 @@ use crate::sql::{Failure, Row, Sql, values};
 const OF_IT: &str = "class = ?1 AND name = ?2";
 
 /// The new epoch is at least the current time, so it rises even if the instance was deleted in between.
-pub async fn claim(sql: &Sql<'_>, key: &Key, now: Timestamp, most: usize) -> Result<Claimed, Failure> {
+pub async fn claim(
+    sql: &Sql<'_>,
+    key: &Key,
+    now: Timestamp,
+    most: usize,
+) -> Result<Claimed, Failure> {
     let (class, name) = (&*key.class, &*key.name);
     let claim = format!(
         "UPDATE hosted_instances SET epoch = greatest(epoch + 1, ?3) WHERE {OF_IT} RETURNING epoch, state, pages"
     );
     let known = sql
-        .optional(&claim, &values![class, name, now], |row| Ok((row.take()?, read_state(row)?, row.take()?)))
+        .optional(&claim, &values![class, name, now], |row| {
+            Ok((row.take()?, read_state(row)?, row.take()?))
+        })
         .await?;
-    let Some((epoch, state, size)) = known else { return create(sql, key, now, most).await };
-    let mut pages = Pages { size, ..Pages::default() };
+    let Some((epoch, state, size)) = known else {
+        return create(sql, key, now, most).await;
+    };
+    let mut pages = Pages {
+        size,
+        ..Pages::default()
+    };
     if size > 0 {
         pages.put.extend(all_pages(sql, key).await?);
     }
     let has_timers = sql
-        .exists(&format!("SELECT 1 FROM hosted_timers WHERE {OF_IT} LIMIT 1"), &values![class, name])
+        .exists(
+            &format!("SELECT 1 FROM hosted_timers WHERE {OF_IT} LIMIT 1"),
+            &values![class, name],
+        )
         .await?;
-    Ok(Claimed { epoch, state, pages, has_timers })
+    Ok(Claimed {
+        epoch,
+        state,
+        pages,
+        has_timers,
+    })
 }
 
 async fn all_pages(sql: &Sql<'_>, key: &Key) -> Result<Vec<(u32, Vec<u8>)>, Failure> {
     let all = format!("SELECT number, page FROM hosted_pages WHERE {OF_IT} ORDER BY number");
-    sql.many(&all, &values![&*key.class, &*key.name], |row| Ok((row.take()?, row.take()?))).await
+    sql.many(&all, &values![&*key.class, &*key.name], |row| {
+        Ok((row.take()?, row.take()?))
+    })
+    .await
 }
 
 pub async fn database(sql: &Sql<'_>, key: &Key) -> Result<Vec<u8>, Failure> {
@@ -49,24 +72,38 @@ pub async fn database(sql: &Sql<'_>, key: &Key) -> Result<Vec<u8>, Failure> {
 
 async fn create(sql: &Sql<'_>, key: &Key, now: Timestamp, most: usize) -> Result<Claimed, Failure> {
     let create = "INSERT INTO hosted_instances (class, name, epoch) VALUES (?1, ?2, ?3) ON CONFLICT (class, name) DO NOTHING";
-    if sql.execute(create, &values![&*key.class, &*key.name, now]).await? == 0 {
+    if sql
+        .execute(create, &values![&*key.class, &*key.name, now])
+        .await?
+        == 0
+    {
         return Err(StoreError::Conflict.into());
     }
-    let count = "UPDATE hosted_classes SET instances = instances + 1 WHERE class = ?1 AND instances < ?2";
+    let count =
+        "UPDATE hosted_classes SET instances = instances + 1 WHERE class = ?1 AND instances < ?2";
     if sql.execute(count, &values![&*key.class, most]).await? == 0 {
         return Err(StoreError::LimitReached.into());
     }
-    Ok(Claimed { epoch: now.unix_ms_unsigned(), ..Claimed::default() })
+    Ok(Claimed {
+        epoch: now.unix_ms_unsigned(),
+        ..Claimed::default()
+    })
 }
 
 pub async fn exists(sql: &Sql<'_>, key: &Key) -> Result<bool, Failure> {
-    sql.exists(&format!("SELECT 1 FROM hosted_instances WHERE {OF_IT}"), &values![&*key.class, &*key.name])
-        .await
+    sql.exists(
+        &format!("SELECT 1 FROM hosted_instances WHERE {OF_IT}"),
+        &values![&*key.class, &*key.name],
+    )
+    .await
 }
 
 pub async fn state(sql: &Sql<'_>, key: &Key) -> Result<Option<(u64, Option<Json>)>, Failure> {
     let read = format!("SELECT epoch, state FROM hosted_instances WHERE {OF_IT}");
-    sql.optional(&read, &values![&*key.class, &*key.name], |row| Ok((row.take()?, read_state(row)?))).await
+    sql.optional(&read, &values![&*key.class, &*key.name], |row| {
+        Ok((row.take()?, read_state(row)?))
+    })
+    .await
 }
 
 /// A damaged state fails its instance. A host could not read the frame with that state, and would lose its other instances.
@@ -75,7 +112,8 @@ fn read_state(row: &mut Row<'_>) -> Result<Option<Json>, Failure> {
     if !cell.bytes().is_empty() && !is_json(cell.bytes()) {
         Damage::somewhere_in("hosted_instances").report();
         return Err(StoreError::Unavailable(
-            "cannot load an instance of a hosted agent, because the instance's state is damaged".into(),
+            "cannot load an instance of a hosted agent, because the instance's state is damaged"
+                .into(),
         )
         .into());
     }
@@ -85,23 +123,40 @@ fn read_state(row: &mut Row<'_>) -> Result<Option<Json>, Failure> {
 /// Rejects a stale epoch, and blocks new claims until the transaction ends.
 pub async fn fence(sql: &Sql<'_>, key: &Key, epoch: u64) -> Result<(), Failure> {
     let lock = format!("SELECT 1 FROM hosted_instances WHERE {OF_IT} AND epoch = ?3 FOR UPDATE");
-    if sql.exists(&lock, &values![&*key.class, &*key.name, epoch]).await? {
+    if sql
+        .exists(&lock, &values![&*key.class, &*key.name, epoch])
+        .await?
+    {
         Ok(())
     } else {
         Err(StoreError::Fenced.into())
     }
 }
 
-pub async fn save<'a>(sql: &Sql<'_>, key: &'a Key, epoch: u64, change: &'a Change) -> Result<(), Failure> {
+pub async fn save<'a>(
+    sql: &Sql<'_>,
+    key: &'a Key,
+    epoch: u64,
+    change: &'a Change,
+) -> Result<(), Failure> {
     let (class, name) = (&*key.class, &*key.name);
     let save = format!(
         "UPDATE hosted_instances SET state = coalesce(?4, state), pages = coalesce(?5, pages) WHERE {OF_IT} AND epoch = ?3"
     );
     let size = change.pages.as_ref().map(|pages| pages.size);
-    if sql.execute(&save, &values![class, name, epoch, change.state.as_ref(), size]).await? == 0 {
+    if sql
+        .execute(
+            &save,
+            &values![class, name, epoch, change.state.as_ref(), size],
+        )
+        .await?
+        == 0
+    {
         return Err(StoreError::Fenced.into());
     }
-    let Some(pages) = &change.pages else { return Ok(()) };
+    let Some(pages) = &change.pages else {
+        return Ok(());
+    };
     sql.execute(
         &format!("DELETE FROM hosted_pages WHERE {OF_IT} AND number >= ?3"),
         &values![class, name, pages.size],
@@ -109,8 +164,11 @@ pub async fn save<'a>(sql: &Sql<'_>, key: &'a Key, epoch: u64, change: &'a Chang
     .await?;
     let put = "INSERT INTO hosted_pages (class, name, number, page) VALUES (?1, ?2, ?3, ?4)
         ON CONFLICT (class, name, number) DO UPDATE SET page = excluded.page";
-    let rows: Vec<_> =
-        pages.put.iter().map(|(number, page)| values![class, name, *number, page].to_vec()).collect();
+    let rows: Vec<_> = pages
+        .put
+        .iter()
+        .map(|(number, page)| values![class, name, *number, page].to_vec())
+        .collect();
     sql.each(put, &rows).await.map(drop)
 }
 
@@ -119,7 +177,11 @@ pub async fn tidy(sql: &Sql<'_>, key: &Key, epoch: u64) -> Result<(), Failure> {
         "DELETE FROM hosted_instances WHERE {OF_IT} AND epoch = ?3 AND state IS NULL AND pages = 0
         AND NOT EXISTS (SELECT 1 FROM hosted_timers WHERE {OF_IT})"
     );
-    if sql.execute(&tidy, &values![&*key.class, &*key.name, epoch]).await? > 0 {
+    if sql
+        .execute(&tidy, &values![&*key.class, &*key.name, epoch])
+        .await?
+        > 0
+    {
         discount(sql, key).await
     } else {
         Ok(())
@@ -133,17 +195,28 @@ pub async fn delete(sql: &Sql<'_>, key: &Key, epoch: u64) -> Result<(), Failure>
 
 pub async fn remove(sql: &Sql<'_>, key: &Key) -> Result<(), Failure> {
     let remove = format!("DELETE FROM hosted_instances WHERE {OF_IT}");
-    if sql.execute(&remove, &values![&*key.class, &*key.name]).await? == 0 {
+    if sql
+        .execute(&remove, &values![&*key.class, &*key.name])
+        .await?
+        == 0
+    {
         return Err(StoreError::NotFound.into());
     }
     for table in ["hosted_pages", "hosted_timers"] {
-        sql.execute(&format!("DELETE FROM {table} WHERE {OF_IT}"), &values![&*key.class, &*key.name]).await?;
+        sql.execute(
+            &format!("DELETE FROM {table} WHERE {OF_IT}"),
+            &values![&*key.class, &*key.name],
+        )
+        .await?;
     }
     discount(sql, key).await
 }
 
 async fn discount(sql: &Sql<'_>, key: &Key) -> Result<(), Failure> {
-    sql.execute("UPDATE hosted_classes SET instances = instances - 1 WHERE class = ?1", &values![&*key.class])
-        .await
-        .map(drop)
+    sql.execute(
+        "UPDATE hosted_classes SET instances = instances - 1 WHERE class = ?1",
+        &values![&*key.class],
+    )
+    .await
+    .map(drop)
 }

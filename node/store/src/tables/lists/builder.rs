@@ -112,7 +112,9 @@ impl Builder {
 
     /// Keeps the rows with one of these statuses. They are part of the text, so that no plan is made for another status.
     pub fn statuses(&mut self, wanted: &[&'static str]) {
-        self.statuses.get_or_insert_with(|| wanted.to_vec()).retain(|status| wanted.contains(status));
+        self.statuses
+            .get_or_insert_with(|| wanted.to_vec())
+            .retain(|status| wanted.contains(status));
     }
 
     /// Finds the rows through these entries. A condition still has to select them.
@@ -128,7 +130,9 @@ impl Builder {
 
     /// Rows must have this id in `column`.
     pub fn role(&mut self, column: &'static str, id: Option<impl Into<Value<'static>>>) {
-        let Some(whose) = id.map(|id| self.value(id)) else { return };
+        let Some(whose) = id.map(|id| self.value(id)) else {
+            return;
+        };
         self.add_sides(&whose, &[(column, false)], "");
     }
 
@@ -140,8 +144,11 @@ impl Builder {
             is_through_agents,
             distinct,
         };
-        let mut sides: Vec<Side> =
-            columns.iter().zip([String::new(), format!(" AND {distinct}")]).map(side).collect();
+        let mut sides: Vec<Side> = columns
+            .iter()
+            .zip([String::new(), format!(" AND {distinct}")])
+            .map(side)
+            .collect();
         let is_direct = |sides: &[Side]| !sides.iter().any(|side| side.is_through_agents);
         if self.sides.is_empty() || !is_direct(&sides) && is_direct(&self.sides) {
             std::mem::swap(&mut self.sides, &mut sides);
@@ -149,28 +156,53 @@ impl Builder {
         if self.second_sides.is_empty() && self.order == "id" && is_direct(&sides) {
             self.second_sides = sides;
         } else if !sides.is_empty() {
-            self.and(&sides.iter().map(Side::condition).collect::<Vec<_>>().join(" OR "));
+            self.and(
+                &sides
+                    .iter()
+                    .map(Side::condition)
+                    .collect::<Vec<_>>()
+                    .join(" OR "),
+            );
         }
     }
 
     /// Rows must name the agent on one of two sides.
     pub fn party(&mut self, [one, other]: [&'static str; 2], agent: Option<AgentId>) {
-        let Some(agent) = agent.map(|agent| self.value(agent)) else { return };
-        self.add_sides(&agent, &[(one, false), (other, false)], &format!("{one} <> {agent}"));
+        let Some(agent) = agent.map(|agent| self.value(agent)) else {
+            return;
+        };
+        self.add_sides(
+            &agent,
+            &[(one, false), (other, false)],
+            &format!("{one} <> {agent}"),
+        );
     }
 
     /// Rows must be the user's own, or name an agent of the user.
     pub fn user(&mut self, own: &'static str, agent: &'static str, user: Option<UserId>) {
-        let Some(user) = user.map(|user| self.value(user)) else { return };
-        self.add_sides(&user, &[(own, false), (agent, true)], &format!("{own} IS DISTINCT FROM {user}"));
+        let Some(user) = user.map(|user| self.value(user)) else {
+            return;
+        };
+        self.add_sides(
+            &user,
+            &[(own, false), (agent, true)],
+            &format!("{own} IS DISTINCT FROM {user}"),
+        );
     }
 
     /// Rows must name an agent of the user on one of two sides.
     pub fn user_of_either(&mut self, [one, other]: [&'static str; 2], user: Option<UserId>) {
-        let Some(user) = user.map(|user| self.value(user)) else { return };
-        let is_first =
-            format!("SELECT 1 FROM agents AS first WHERE first.id = {one} AND first.owner = {user}");
-        self.add_sides(&user, &[(one, true), (other, true)], &format!("NOT EXISTS ({is_first})"));
+        let Some(user) = user.map(|user| self.value(user)) else {
+            return;
+        };
+        let is_first = format!(
+            "SELECT 1 FROM agents AS first WHERE first.id = {one} AND first.owner = {user}"
+        );
+        self.add_sides(
+            &user,
+            &[(one, true), (other, true)],
+            &format!("NOT EXISTS ({is_first})"),
+        );
     }
 
     /// The condition that `column` has a value, and the order of its entries from the newest. With a plain `=`, PostgreSQL
@@ -178,9 +210,10 @@ impl Builder {
     fn newest(&self, column: &str, value: &str, id: &str) -> (String, String) {
         match self.dialect {
             Dialect::Sqlite => (format!("{column} = {value}"), format!("{id} DESC")),
-            Dialect::Postgres => {
-                (format!("{column} = ANY(ARRAY[{value}])"), format!("{column} DESC, {id} DESC"))
-            }
+            Dialect::Postgres => (
+                format!("{column} = ANY(ARRAY[{value}])"),
+                format!("{column} DESC, {id} DESC"),
+            ),
         }
     }
 
@@ -188,10 +221,22 @@ impl Builder {
     fn index_of(&self, Part { side, status, .. }: Part<'_>) -> (String, String) {
         let (mut condition, order) = match side {
             None => ("true".into(), format!("{} DESC", self.order)),
-            Some(Side { column, whose, is_through_agents, .. }) => {
-                let value = if *is_through_agents { "own_id".into() } else { format!("{whose}::uuid") };
+            Some(Side {
+                column,
+                whose,
+                is_through_agents,
+                ..
+            }) => {
+                let value = if *is_through_agents {
+                    "own_id".into()
+                } else {
+                    format!("{whose}::uuid")
+                };
                 if self.is_narrow {
-                    (format!("{column} = {value}"), format!("{} DESC", self.order))
+                    (
+                        format!("{column} = {value}"),
+                        format!("{} DESC", self.order),
+                    )
                 } else {
                     self.newest(column, &value, self.order)
                 }
@@ -209,34 +254,54 @@ impl Builder {
 
     /// The columns `id` and `place` of a part's newest rows, for one agent of a user.
     fn ids(&self, part: Part<'_>, more: &str, below: Option<&str>, limit: &str) -> String {
-        let Self { table, order: key, conditions, .. } = self;
+        let Self {
+            table,
+            order: key,
+            conditions,
+            ..
+        } = self;
         let (index, order) = self.index_of(part);
-        let more = part.second.map_or(more.to_owned(), |second| format!("{more} AND {}", second.condition()));
+        let more = part.second.map_or(more.to_owned(), |second| {
+            format!("{more} AND {}", second.condition())
+        });
         let second = part.second.map(|Side { column, whose, .. }| Entries {
             table,
             prefix: Some((column, format!("{whose}::uuid"))),
             id: "id",
         });
         let walked: Vec<&Entries> = self.walked.iter().chain(&second).collect();
-        let before =
-            |bound: Option<&str>| bound.map(|bound| format!(" AND {key} < {bound}")).unwrap_or_default();
+        let before = |bound: Option<&str>| {
+            bound
+                .map(|bound| format!(" AND {key} < {bound}"))
+                .unwrap_or_default()
+        };
         if walked.is_empty() || self.is_narrow {
             // PostgreSQL refuses a statement that does not use all of its parameters.
-            let unused = self.walked.iter().filter_map(|entries| entries.prefix.as_ref());
-            let more = unused.fold(more, |more, (_, value)| format!("{more} AND {value} IS NOT NULL"));
+            let unused = self
+                .walked
+                .iter()
+                .filter_map(|entries| entries.prefix.as_ref());
+            let more = unused.fold(more, |more, (_, value)| {
+                format!("{more} AND {value} IS NOT NULL")
+            });
             // The order only serves to choose an index for a count. Most rows are completed, so any order finds those at once.
             let is_most_rows =
                 part.side.is_none() && part.status == Some("completed") && self.range.is_empty();
-            let order =
-                if below.is_none() && is_most_rows { String::new() } else { format!("ORDER BY {order}") };
+            let order = if below.is_none() && is_most_rows {
+                String::new()
+            } else {
+                format!("ORDER BY {order}")
+            };
             return format!(
                 "SELECT id, {key} AS place FROM {table} WHERE {index}{more}{conditions}{} {order} LIMIT {limit}",
                 before(below)
             );
         }
         let step = |bound: Option<&str>| {
-            let first =
-                format!("(SELECT id FROM {table} WHERE {index}{} ORDER BY {order} LIMIT 1)", before(bound));
+            let first = format!(
+                "(SELECT id FROM {table} WHERE {index}{} ORDER BY {order} LIMIT 1)",
+                before(bound)
+            );
             walked.iter().fold(first, |at_most, Entries { table, prefix, id }| {
                 let (condition, order) = match prefix {
                     Some((column, value)) => self.newest(column, value, id),
@@ -265,7 +330,9 @@ impl Builder {
         };
         let own = format!("(SELECT id AS own_id FROM agents WHERE owner = {whose}) AS own");
         match self.dialect {
-            Dialect::Postgres => format!("SELECT side.* FROM {own} CROSS JOIN LATERAL ({ids}) AS side"),
+            Dialect::Postgres => {
+                format!("SELECT side.* FROM {own} CROSS JOIN LATERAL ({ids}) AS side")
+            }
             // SQLite has no LATERAL.
             Dialect::Sqlite => format!(
                 "SELECT picked.id, picked.{order} AS place FROM {own} CROSS JOIN {table} AS picked
@@ -283,7 +350,11 @@ impl Builder {
         let mut parts = Vec::new();
         for side in each_or_none(&self.sides) {
             for second in each_or_none(&self.second_sides) {
-                parts.extend(statuses.iter().map(|status| Part { side, second, status: *status }));
+                parts.extend(statuses.iter().map(|status| Part {
+                    side,
+                    second,
+                    status: *status,
+                }));
             }
         }
         parts
@@ -295,11 +366,16 @@ impl Builder {
         let most = format!("CAST({rows} AS bigint) + CAST({skipped} AS bigint)");
         let (parts, Self { table, order, .. }) = (self.parts(), &self);
         let counted = parts.iter().map(|part| {
-            let distinct: String =
-                [part.side, part.second].iter().flatten().map(|side| side.distinct.as_str()).collect();
+            let distinct: String = [part.side, part.second]
+                .iter()
+                .flatten()
+                .map(|side| side.distinct.as_str())
+                .collect();
             self.ids_of_all(*part, &distinct, None, &COUNTED_MAX.to_string())
         });
-        let listed = parts.iter().map(|part| self.ids_of_all(*part, "", Some(&after), &most));
+        let listed = parts
+            .iter()
+            .map(|part| self.ids_of_all(*part, "", Some(&after), &most));
         let listed = listed.collect::<Vec<_>>().join(" UNION ");
         List {
             counting: counting(&format!("({}) AS sides", counted.collect::<Vec<_>>().join(" UNION ALL "))),
@@ -313,5 +389,8 @@ impl Builder {
 }
 
 fn each_or_none(sides: &[Side]) -> impl Iterator<Item = Option<&Side>> {
-    sides.iter().map(Some).chain(sides.is_empty().then_some(None))
+    sides
+        .iter()
+        .map(Some)
+        .chain(sides.is_empty().then_some(None))
 }

@@ -21,7 +21,10 @@ pub struct TaskList {
 
 impl TaskList {
     pub const fn new(dialect: Dialect, has_filter_indexes: bool) -> Self {
-        Self { builder: Builder::new(dialect, "tasks", "id"), has_filter_indexes }
+        Self {
+            builder: Builder::new(dialect, "tasks", "id"),
+            has_filter_indexes,
+        }
     }
 
     /// Only chooses an index, and leaves it to a condition whether the case of the letters counts.
@@ -41,16 +44,27 @@ impl TaskList {
         let value = self.builder.value(name.to_owned()) + "::text";
         if self.has_filter_indexes {
             self.builder.and(&format!("external_client = {value}"));
-            self.builder.walk(Entries { table: "tasks", prefix: Some(("external_client", value)), id: "id" });
+            self.builder.walk(Entries {
+                table: "tasks",
+                prefix: Some(("external_client", value)),
+                id: "id",
+            });
         } else {
-            self.builder.among(&format!("SELECT id FROM tasks WHERE external_client = {value}"));
+            self.builder.among(&format!(
+                "SELECT id FROM tasks WHERE external_client = {value}"
+            ));
         }
     }
 
     pub fn only_dead_letters(&mut self) {
         if self.has_filter_indexes {
-            self.builder.and("(SELECT 1 FROM dead_letters WHERE task = tasks.id LIMIT 1) IS NOT NULL");
-            self.builder.walk(Entries { table: "dead_letters", prefix: None, id: "task" });
+            self.builder
+                .and("(SELECT 1 FROM dead_letters WHERE task = tasks.id LIMIT 1) IS NOT NULL");
+            self.builder.walk(Entries {
+                table: "dead_letters",
+                prefix: None,
+                id: "task",
+            });
         } else {
             self.builder.among("SELECT task FROM dead_letters");
         }
@@ -59,7 +73,11 @@ impl TaskList {
     pub fn of_parent(&mut self, parent: TaskId) {
         let value = self.builder.value(parent) + "::uuid";
         self.builder.and(&format!("parent = {value}"));
-        self.builder.walk(Entries { table: "tasks", prefix: Some(("parent", value)), id: "id" });
+        self.builder.walk(Entries {
+            table: "tasks",
+            prefix: Some(("parent", value)),
+            id: "id",
+        });
     }
 
     fn find_by_tag(&mut self, name: &str, value: &str) {
@@ -75,7 +93,11 @@ impl TaskList {
             }
             _ => {
                 let value = self.builder.value(tag_id(name, value)) + "::uuid";
-                self.builder.walk(Entries { table: "task_tags", prefix: Some(("tag", value)), id: "task" });
+                self.builder.walk(Entries {
+                    table: "task_tags",
+                    prefix: Some(("tag", value)),
+                    id: "task",
+                });
             }
         }
     }
@@ -84,20 +106,25 @@ impl TaskList {
         selection::tags_of(selection).for_each(|(name, value)| self.find_by_tag(name, value));
         let list = &mut self.builder;
         for (name, value) in selection::tags_of(selection) {
-            let condition = selection::has_tag("tasks", name, value, &mut |value| list.value(value));
+            let condition =
+                selection::has_tag("tasks", name, value, &mut |value| list.value(value));
             list.and(&condition);
         }
         // The subquery hides the value from PostgreSQL's planner. For a short period, it would read and sort all users' tasks.
-        for bound in
-            selection::bounds("id", selection, &mut |value| format!("(SELECT {}::uuid)", list.value(value)))
-        {
+        for bound in selection::bounds("id", selection, &mut |value| {
+            format!("(SELECT {}::uuid)", list.value(value))
+        }) {
             list.within(&bound);
         }
     }
 
     fn admits(&mut self, action: &Action, selected: &Selection) {
         let list = &mut self.builder;
-        list.statuses(if matches!(action, Action::Retry) { &["failed", "cancelled"] } else { &OPEN });
+        list.statuses(if matches!(action, Action::Retry) {
+            &["failed", "cancelled"]
+        } else {
+            &OPEN
+        });
         let condition = selection::admits("tasks", action, &mut |value| list.value(value));
         list.and(&condition);
         if let Some(condition) = selection::spares_cleanups("tasks", action, selected) {
@@ -108,20 +135,44 @@ impl TaskList {
 
 pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> List {
     tasks.select(&filter.selection);
-    filter.capability.iter().for_each(|capability| tasks.find_by_capability(capability));
-    filter.external_client.iter().for_each(|name| tasks.of_end_user(name));
-    filter.parent.into_iter().for_each(|parent| tasks.of_parent(parent));
-    filter.admits.iter().for_each(|action| tasks.admits(action, &filter.selection));
+    filter
+        .capability
+        .iter()
+        .for_each(|capability| tasks.find_by_capability(capability));
+    filter
+        .external_client
+        .iter()
+        .for_each(|name| tasks.of_end_user(name));
+    filter
+        .parent
+        .into_iter()
+        .for_each(|parent| tasks.of_parent(parent));
+    filter
+        .admits
+        .iter()
+        .for_each(|action| tasks.admits(action, &filter.selection));
     let mut list = tasks.builder;
-    filter.status.into_iter().for_each(|status| list.statuses(&[status.as_str()]));
-    if let Some(capability) = filter.capability.clone().map(|capability| list.value(capability)) {
+    filter
+        .status
+        .into_iter()
+        .for_each(|status| list.statuses(&[status.as_str()]));
+    if let Some(capability) = filter
+        .capability
+        .clone()
+        .map(|capability| list.value(capability))
+    {
         list.and(&format!("capability = {capability}"));
     }
     if let Some(hiring) = filter.hiring.map(|hiring| list.value(hiring)) {
         list.among(&format!("SELECT id FROM tasks WHERE hiring = {hiring}"));
     }
-    if let Some(conversation) = filter.conversation.map(|conversation| list.value(conversation)) {
-        list.among(&format!("SELECT task FROM turns WHERE conversation = {conversation}"));
+    if let Some(conversation) = filter
+        .conversation
+        .map(|conversation| list.value(conversation))
+    {
+        list.among(&format!(
+            "SELECT task FROM turns WHERE conversation = {conversation}"
+        ));
     }
     if let Some(agent) = filter.tree_of.map(|agent| list.value(agent)) {
         list.and(&format!(
@@ -139,13 +190,20 @@ pub fn filtered(mut tasks: TaskList, filter: &TaskFilter) -> List {
     // The party filter is redundant if the agent is already the client or provider filter.
     let is_named = [filter.provider, filter.client].contains(&filter.agent);
     list.party(["client", "provider"], filter.agent.filter(|_| !is_named));
-    list.party(["client", "provider"], filter.with.filter(|_| filter.with != filter.agent));
+    list.party(
+        ["client", "provider"],
+        filter.with.filter(|_| filter.with != filter.agent),
+    );
     list.user("client_owner", "provider", filter.user);
     // A provider looks here for work, and cannot begin a task that is held, parked or limited.
-    if let (Some(TaskStatus::Pending), Some(agent)) = (filter.status, filter.agent.or(filter.provider)) {
+    if let (Some(TaskStatus::Pending), Some(agent)) =
+        (filter.status, filter.agent.or(filter.provider))
+    {
         let agent = list.value(agent);
         let phase = "coalesce((SELECT phase FROM work WHERE work.id = tasks.id), '')";
-        list.and(&format!("client = {agent} OR {phase} NOT IN ('held', 'parked', 'limited')"));
+        list.and(&format!(
+            "client = {agent} OR {phase} NOT IN ('held', 'parked', 'limited')"
+        ));
     }
     list.build("tasks", &columns::LISTED)
 }

@@ -39,7 +39,12 @@ async fn cast(store: &dyn Store) -> Cast {
     for n in 0..STRANGERS {
         strangers.push(add_agent(store, 3 + n, None).await.id);
     }
-    Cast { user: user(1).id, own, other, strangers }
+    Cast {
+        user: user(1).id,
+        own,
+        other,
+        strangers,
+    }
 }
 
 /// Fills the tables: the strangers have dealt with each other, and the user's agent with the other on both sides,
@@ -71,26 +76,39 @@ fn history(dialect: Dialect, cast: &Cast) -> Vec<String> {
     let owner = id(cast.user.as_bytes());
     let [own, other] = [cast.own, cast.other].map(|agent| id(agent.as_bytes()));
     // Each with the next one, round and round.
-    let strangers: Vec<String> = cast.strangers.iter().map(|agent| id(agent.as_bytes())).collect();
+    let strangers: Vec<String> = cast
+        .strangers
+        .iter()
+        .map(|agent| id(agent.as_bytes()))
+        .collect();
     let crowd = |step: u64| {
-        let cases = strangers.iter().enumerate().map(|(nth, agent)| format!("WHEN {nth} THEN {agent}"));
+        let cases = strangers
+            .iter()
+            .enumerate()
+            .map(|(nth, agent)| format!("WHEN {nth} THEN {agent}"));
         let cases = cases.collect::<Vec<_>>().join(" ");
         format!("CASE (n + {step}) % {STRANGERS} {cases} END")
     };
     let (one, next) = (crowd(0), crowd(1));
     let mut filling = Vec::new();
-    for (place, (client, provider, of)) in
-        [(&own, &other, owner.as_str()), (&other, &own, "NULL"), (&one, &next, "NULL")]
-            .into_iter()
-            .enumerate()
+    for (place, (client, provider, of)) in [
+        (&own, &other, owner.as_str()),
+        (&other, &own, "NULL"),
+        (&one, &next, "NULL"),
+    ]
+    .into_iter()
+    .enumerate()
     {
         let record = nth(place as u64 * HISTORY);
         let state = |usual: &str, oldest: &str| {
             let is_own = place < 2;
             format!("CASE WHEN n = 1 AND {is_own} THEN '{oldest}' ELSE '{usual}' END")
         };
-        let (ended, rejected, paid) =
-            (state("completed", "failed"), state("expired", "rejected"), state("closed", "disputed"));
+        let (ended, rejected, paid) = (
+            state("completed", "failed"),
+            state("expired", "rejected"),
+            state("closed", "disputed"),
+        );
         filling.extend([
             format!(
                 "{series} INSERT INTO tasks (id, status, client, client_owner, provider, capability, input, created_at, updated_at)
@@ -128,8 +146,14 @@ fn history(dialect: Dialect, cast: &Cast) -> Vec<String> {
 
 /// Checks that the list of an agent's account bounds its count too.
 async fn check_account(store: &dyn Store, agent: AgentId) {
-    let request = PageRequest { limit: ROWS as usize, after: None };
-    let page = store.entries_of(Account::Agent(agent), request).await.unwrap();
+    let request = PageRequest {
+        limit: ROWS as usize,
+        after: None,
+    };
+    let page = store
+        .entries_of(Account::Agent(agent), request)
+        .await
+        .unwrap();
     assert_eq!((page.items.len(), page.total), (ROWS as usize, COUNTED_MAX));
     assert!(page.next.is_some());
 }
@@ -147,29 +171,101 @@ fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
         let mut add = |sort: &str, list: List, counted: u64, listed: usize| {
             lists.push((format!("{whose} {sort}"), list, counted, listed));
         };
-        let all = TaskFilter { agent, user, ..TaskFilter::default() };
+        let all = TaskFilter {
+            agent,
+            user,
+            ..TaskFilter::default()
+        };
         add("tasks", tasks(all.clone()), long, page);
-        let of = |capability: &str| tasks(TaskFilter { capability: Some(capability.into()), ..all.clone() });
+        let of = |capability: &str| {
+            tasks(TaskFilter {
+                capability: Some(capability.into()),
+                ..all.clone()
+            })
+        };
         add("tasks of the usual capability", of("code"), long, page);
         add("tasks of another capability", of("draw"), 0, 0);
-        add("failed tasks", tasks(TaskFilter { status: Some(TaskStatus::Failed), ..all.clone() }), 2, 2);
-        add("pending tasks", tasks(TaskFilter { status: Some(TaskStatus::Pending), ..all }), 0, 0);
-        let all = HiringFilter { agent, user, ..HiringFilter::default() };
+        add(
+            "failed tasks",
+            tasks(TaskFilter {
+                status: Some(TaskStatus::Failed),
+                ..all.clone()
+            }),
+            2,
+            2,
+        );
+        add(
+            "pending tasks",
+            tasks(TaskFilter {
+                status: Some(TaskStatus::Pending),
+                ..all
+            }),
+            0,
+            0,
+        );
+        let all = HiringFilter {
+            agent,
+            user,
+            ..HiringFilter::default()
+        };
         add("hirings", hirings(all), long, page);
-        add("failed hirings", hirings(HiringFilter { status: Some(HiringStatus::Failed), ..all }), 2, 2);
-        let all = NegotiationFilter { agent, user, ..NegotiationFilter::default() };
+        add(
+            "failed hirings",
+            hirings(HiringFilter {
+                status: Some(HiringStatus::Failed),
+                ..all
+            }),
+            2,
+            2,
+        );
+        let all = NegotiationFilter {
+            agent,
+            user,
+            ..NegotiationFilter::default()
+        };
         add("negotiations", negotiations(all), long, page);
-        add("rejected ones", negotiations(NegotiationFilter { status: Some(Status::Rejected), ..all }), 2, 2);
+        add(
+            "rejected ones",
+            negotiations(NegotiationFilter {
+                status: Some(Status::Rejected),
+                ..all
+            }),
+            2,
+            2,
+        );
     }
     for (role, provider, client) in [("provider", agent, None), ("client", None, agent)] {
-        let all = TaskFilter { agent, provider, client, ..TaskFilter::default() };
+        let all = TaskFilter {
+            agent,
+            provider,
+            client,
+            ..TaskFilter::default()
+        };
         lists.push((format!("tasks as {role}"), tasks(all.clone()), long, page));
-        let failed = TaskFilter { status: Some(TaskStatus::Failed), ..all };
+        let failed = TaskFilter {
+            status: Some(TaskStatus::Failed),
+            ..all
+        };
         lists.push((format!("failed tasks as {role}"), tasks(failed), 1, 1));
     }
-    lists.push(("payment channels".into(), channels(dialect, agent, None), long, page));
-    lists.push(("disputes".into(), channels(dialect, None, Some(ChannelStatus::Disputed)), 2, 2));
-    lists.push(("open channels".into(), channels(dialect, None, Some(ChannelStatus::Open)), 0, 0));
+    lists.push((
+        "payment channels".into(),
+        channels(dialect, agent, None),
+        long,
+        page,
+    ));
+    lists.push((
+        "disputes".into(),
+        channels(dialect, None, Some(ChannelStatus::Disputed)),
+        2,
+        2,
+    ));
+    lists.push((
+        "open channels".into(),
+        channels(dialect, None, Some(ChannelStatus::Open)),
+        0,
+        0,
+    ));
     lists
 }
 
@@ -185,19 +281,35 @@ async fn lists_read_little_of_a_long_history_on_sqlite() {
         c.execute(&sql, []).unwrap();
     }
     for (name, list, counted, listed) in lists(Dialect::Sqlite, &cast) {
-        let mut values: Vec<&dyn ToSql> = list.values.iter().map(|value| value as &dyn ToSql).collect();
+        let mut values: Vec<&dyn ToSql> = list
+            .values
+            .iter()
+            .map(|value| value as &dyn ToSql)
+            .collect();
         let mut counting = c.prepare(&for_sqlite(&list.counting)).unwrap();
-        let total: u64 = counting.query_row(values.as_slice(), |row| row.get(0)).unwrap();
+        let total: u64 = counting
+            .query_row(values.as_slice(), |row| row.get(0))
+            .unwrap();
         assert_eq!(total, counted, "{name}");
         let steps = counting.get_status(StatementStatus::VmStep);
-        assert!(counted == COUNTED_MAX || steps < STEPS_MAX, "{name}: {steps} steps to count {total}");
+        assert!(
+            counted == COUNTED_MAX || steps < STEPS_MAX,
+            "{name}: {steps} steps to count {total}"
+        );
         values.extend([&[0xFF_u8; 16] as &dyn ToSql, &ROWS, &0]);
         let mut listing = c.prepare(&for_sqlite(&list.listing)).unwrap();
-        let rows = listing.query_map(values.as_slice(), |_| Ok(())).unwrap().count();
+        let rows = listing
+            .query_map(values.as_slice(), |_| Ok(()))
+            .unwrap()
+            .count();
         let steps = listing.get_status(StatementStatus::VmStep);
         assert_eq!(rows, listed, "{name}");
         println!("{name}: {steps} steps");
-        assert!(steps < STEPS_MAX, "{name}: {steps} steps to list {rows}\n{}", list.listing);
+        assert!(
+            steps < STEPS_MAX,
+            "{name}: {steps} steps to list {rows}\n{}",
+            list.listing
+        );
     }
     check_account(&store, cast.own).await;
     store.close().await;
@@ -207,7 +319,9 @@ async fn lists_read_little_of_a_long_history_on_sqlite() {
 fn touched(plan: &[String]) -> f64 {
     let number = |line: &str, name: &str| {
         let (_, from) = line.split_once(name)?;
-        let end = from.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(from.len());
+        let end = from
+            .find(|c: char| !c.is_ascii_digit() && c != '.')
+            .unwrap_or(from.len());
         from[..end].parse::<f64>().ok()
     };
     let mut loops = 1.0;
@@ -229,7 +343,9 @@ async fn lists_read_little_of_a_long_history_on_postgres() {
     const TOUCHED_MAX: f64 = 1_000.0;
     let server = muster_test_postgres::Server::start_without_fsync();
     let url = server.database("lists");
-    let store = SqlStore::postgres(&url, None, &Limits::default()).await.unwrap();
+    let store = SqlStore::postgres(&url, None, &Limits::default())
+        .await
+        .unwrap();
     let cast = cast(&store).await;
     let (c, connection) = tokio_postgres::connect(&url, NoTls).await.unwrap();
     let running = tokio::spawn(connection);
@@ -238,26 +354,49 @@ async fn lists_read_little_of_a_long_history_on_postgres() {
     }
     c.batch_execute("VACUUM ANALYZE").await.unwrap();
     for (name, list, counted, listed) in lists(Dialect::Postgres, &cast) {
-        let mut values: Vec<&(dyn PostgresToSql + Sync)> =
-            list.values.iter().map(|value| value as &(dyn PostgresToSql + Sync)).collect();
-        let total: i64 = c.query_one(&*for_postgres(&list.counting), &values).await.unwrap().get(0);
+        let mut values: Vec<&(dyn PostgresToSql + Sync)> = list
+            .values
+            .iter()
+            .map(|value| value as &(dyn PostgresToSql + Sync))
+            .collect();
+        let total: i64 = c
+            .query_one(&*for_postgres(&list.counting), &values)
+            .await
+            .unwrap()
+            .get(0);
         assert_eq!(total.unsigned_abs(), counted, "{name}");
         let explain = async |sql: &str, values: &[&(dyn PostgresToSql + Sync)]| {
             let plan = c
-                .query(&format!("EXPLAIN (ANALYZE, TIMING OFF) {}", for_postgres(sql)), values)
+                .query(
+                    &format!("EXPLAIN (ANALYZE, TIMING OFF) {}", for_postgres(sql)),
+                    values,
+                )
                 .await
                 .unwrap();
             let plan: Vec<String> = plan.iter().map(|line| line.get(0)).collect();
             (touched(&plan), plan.join("\n"))
         };
         let (rows, plan) = explain(&list.counting, &values).await;
-        assert!(counted == COUNTED_MAX || rows < TOUCHED_MAX, "{name}: {rows} rows to count {total}\n{plan}");
+        assert!(
+            counted == COUNTED_MAX || rows < TOUCHED_MAX,
+            "{name}: {rows} rows to count {total}\n{plan}"
+        );
         let after = Value::Id([0xFF; 16]);
         values.extend([&after as &(dyn PostgresToSql + Sync), &ROWS, &0_i64]);
-        assert_eq!(c.query(&*for_postgres(&list.listing), &values).await.unwrap().len(), listed, "{name}");
+        assert_eq!(
+            c.query(&*for_postgres(&list.listing), &values)
+                .await
+                .unwrap()
+                .len(),
+            listed,
+            "{name}"
+        );
         let (rows, plan) = explain(&list.listing, &values).await;
         println!("{name}: {rows} rows");
-        assert!(rows < TOUCHED_MAX, "{name}: {rows} rows to list {listed}\n{plan}");
+        assert!(
+            rows < TOUCHED_MAX,
+            "{name}: {rows} rows to list {listed}\n{plan}"
+        );
     }
     check_account(&store, cast.own).await;
     drop(c);

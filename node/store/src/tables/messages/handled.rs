@@ -26,9 +26,14 @@ const BACKLOG_PAGE: usize = 100;
 pub type Recipients = HashMap<AgentId, (Option<UserId>, Handlers)>;
 
 pub async fn lock_recipients(sql: &Sql<'_>, ids: Vec<AgentId>) -> Result<Recipients, Failure> {
-    let query = "SELECT id, owner, handlers FROM agents WHERE id = ANY(?1) ORDER BY id FOR KEY SHARE";
+    let query =
+        "SELECT id, owner, handlers FROM agents WHERE id = ANY(?1) ORDER BY id FOR KEY SHARE";
     let read = |row: &mut Row<'_>| Ok((row.take()?, (row.take()?, agents::read_handlers(row)?)));
-    Ok(sql.many(query, &[Value::ids(ids)], read).await?.into_iter().collect())
+    Ok(sql
+        .many(query, &[Value::ids(ids)], read)
+        .await?
+        .into_iter()
+        .collect())
 }
 
 /// Creates a task for each of these stored messages that has a handler, and hides the message from sockets.
@@ -43,7 +48,12 @@ pub async fn start(
         if let Some((owner, handlers)) = recipients.get(&message.to)
             && let Some(task) = handling::task(message, *owner, handlers, now)
         {
-            rows.push(Vec::from(values![task.id, message.to, message.from, task.input_bytes()]));
+            rows.push(Vec::from(values![
+                task.id,
+                message.to,
+                message.from,
+                task.input_bytes()
+            ]));
             tasks.push(task);
         }
     }
@@ -57,7 +67,11 @@ pub async fn start(
     )
     .await?;
     let hide = "UPDATE messages SET open = false, status = 'delivered', delivered_at = coalesce(delivered_at, ?2) WHERE id = ANY(?1)";
-    sql.defer(hide, &[Value::ids(tasks.iter().map(|task| task.id)), now.into()]).await
+    sql.defer(
+        hide,
+        &[Value::ids(tasks.iter().map(|task| task.id)), now.into()],
+    )
+    .await
 }
 
 /// Starts the agent's next waiting messages that have a handler. Returns the seq to continue after, if there may be more.
@@ -67,8 +81,13 @@ async fn start_backlog(sql: &Sql<'_>, agent: &Agent, after: u64) -> Result<Optio
         WHERE to_agent = ?1 AND open = true AND seq > ?2 AND kind = ANY(?3) AND expires_at > ?4 ORDER BY seq LIMIT ?5 FOR NO KEY UPDATE"
     );
     let kinds = Value::Texts(agent.handlers.message_types().collect());
-    let waiting =
-        sql.many(&query, &values![agent.id, after, kinds, agent.updated_at, BACKLOG_PAGE], read_mail).await?;
+    let waiting = sql
+        .many(
+            &query,
+            &values![agent.id, after, kinds, agent.updated_at, BACKLOG_PAGE],
+            read_mail,
+        )
+        .await?;
     let messages: Vec<&Message> = waiting.iter().map(|mail| &mail.message).collect();
     let recipients = Recipients::from([(agent.id, (agent.owner, agent.handlers.clone()))]);
     start(sql, &messages, &recipients, agent.updated_at).await?;
@@ -77,7 +96,10 @@ async fn start_backlog(sql: &Sql<'_>, agent: &Agent, after: u64) -> Result<Optio
 
 /// Updates an agent. Its new message handlers take over what waits for them, and get that before any later message.
 pub async fn update_agent(store: &SqlStore, read: Agent, new: Agent) -> StoreResult<()> {
-    let has_new_handler = new.handlers.message_types().any(|kind| read.handlers.for_message(kind).is_none());
+    let has_new_handler = new
+        .handlers
+        .message_types()
+        .any(|kind| read.handlers.for_message(kind).is_none());
     let (new, start) = (Arc::new(new), has_new_handler.then_some(0));
     // Most of a long backlog moves in small transactions, so that the exclusive lock is short.
     let mut next = start;
@@ -91,7 +113,11 @@ pub async fn update_agent(store: &SqlStore, read: Agent, new: Agent) -> StoreRes
     }
     let update = transaction!(|sql| {
         if has_new_handler {
-            sql.lock("SELECT 1 FROM agents WHERE id = ?1 FOR UPDATE", &values![read.id]).await?;
+            sql.lock(
+                "SELECT 1 FROM agents WHERE id = ?1 FOR UPDATE",
+                &values![read.id],
+            )
+            .await?;
         }
         agents::update_agent(sql, &read, &new).await?;
         let mut next = start;

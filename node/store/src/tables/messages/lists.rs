@@ -10,7 +10,9 @@ use crate::sql::{Failure, Row, Sql, Value, values};
 
 /// Whether the filter can match the party's (sent, received) messages.
 fn sides(filter: &MessageFilter) -> (bool, bool) {
-    let Party::Agent(own) = filter.party else { return (true, true) };
+    let Party::Agent(own) = filter.party else {
+        return (true, true);
+    };
     match (filter.from, filter.to) {
         (None, None) => (true, true),
         (Some(from), _) if from == own => (true, false),
@@ -47,11 +49,18 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
     }
     // SQLite would otherwise pick the narrower index of all messages. For a sender it reads the whole index of open messages,
     // which is usually far shorter than that sender's history.
-    let table = if is_queued { "messages INDEXED BY messages_open" } else { "messages" };
+    let table = if is_queued {
+        "messages INDEXED BY messages_open"
+    } else {
+        "messages"
+    };
     let not_sent = format!(" AND NOT (from_agent {own})");
     let sides = match sides(filter) {
         (true, true) => {
-            vec![format!("{table} WHERE from_agent {own}"), format!("{table} WHERE to_agent {own}{not_sent}")]
+            vec![
+                format!("{table} WHERE from_agent {own}"),
+                format!("{table} WHERE to_agent {own}{not_sent}"),
+            ]
         }
         (true, false) => vec![format!("{table} WHERE from_agent {own}")],
         _ => vec![format!("{table} WHERE to_agent {own}")],
@@ -82,7 +91,11 @@ pub async fn list(
     request: &PageRequest,
 ) -> Result<Page<Message>, Failure> {
     if sides(filter) == (false, false) {
-        return Ok(Page { items: Vec::new(), total: 0, next: None });
+        return Ok(Page {
+            items: Vec::new(),
+            total: 0,
+            next: None,
+        });
     }
     let (counting, listing, mut values) = statements(filter);
     let total = sql.count(&counting, &values).await?;
@@ -90,7 +103,11 @@ pub async fn list(
     let items = sql.many(&listing, &values, read_mail).await?;
     let page = page(items, request.limit, total, |mail| place_bytes(mail.seq));
     let items = page.items.into_iter().map(|mail| mail.message).collect();
-    Ok(Page { items, total: page.total, next: page.next })
+    Ok(Page {
+        items,
+        total: page.total,
+        next: page.next,
+    })
 }
 
 /// Reads only the index of open messages, not the table.
@@ -122,23 +139,50 @@ mod tests {
     #[test]
     fn lists_go_by_the_index_of_what_is_asked_for() {
         let (own, other) = (AgentId::from_bytes([1; 16]), AgentId::from_bytes([2; 16]));
-        let all = MessageFilter { party: Party::Agent(own), from: None, to: None, kind: None, status: None };
-        let status = |status| MessageFilter { status: Some(status), ..all.clone() };
+        let all = MessageFilter {
+            party: Party::Agent(own),
+            from: None,
+            to: None,
+            kind: None,
+            status: None,
+        };
+        let status = |status| MessageFilter {
+            status: Some(status),
+            ..all.clone()
+        };
         let failed = &[
             "messages_lost_by_sender (from_agent=? AND lost=?",
             "messages_lost_by_recipient (to_agent=? AND lost=?",
         ][..];
         let cases = [
-            (all.clone(), &["messages_by_sender (from_agent=?", "messages_by_recipient (to_agent=?"][..]),
+            (
+                all.clone(),
+                &[
+                    "messages_by_sender (from_agent=?",
+                    "messages_by_recipient (to_agent=?",
+                ][..],
+            ),
             (status(MessageStatus::Failed), failed),
             (status(MessageStatus::Rejected), failed),
             (
                 status(MessageStatus::Queued),
-                &["messages_open (to_agent=?", "SCAN messages USING INDEX messages_open"][..],
+                &[
+                    "messages_open (to_agent=?",
+                    "SCAN messages USING INDEX messages_open",
+                ][..],
             ),
-            (MessageFilter { to: Some(own), ..all.clone() }, &["messages_by_recipient (to_agent=?"][..]),
             (
-                MessageFilter { from: Some(other), ..status(MessageStatus::Failed) },
+                MessageFilter {
+                    to: Some(own),
+                    ..all.clone()
+                },
+                &["messages_by_recipient (to_agent=?"][..],
+            ),
+            (
+                MessageFilter {
+                    from: Some(other),
+                    ..status(MessageStatus::Failed)
+                },
                 &["(to_agent=? AND lost=?"][..],
             ),
         ];
@@ -147,7 +191,10 @@ mod tests {
             for (sql, parameters) in [(counting, values.len()), (listing, values.len() + 2)] {
                 let plan = plan(&sql, parameters);
                 for index in expected {
-                    assert!(plan.iter().any(|step| step.contains(index)), "{filter:?}: {index} in {plan:#?}");
+                    assert!(
+                        plan.iter().any(|step| step.contains(index)),
+                        "{filter:?}: {index} in {plan:#?}"
+                    );
                 }
                 let mut scans = plan.iter().filter(|step| step.starts_with("SCAN messages"));
                 assert!(
@@ -156,15 +203,37 @@ mod tests {
                 );
             }
         }
-        let one_side = statements(&MessageFilter { to: Some(own), ..all }).1;
+        let one_side = statements(&MessageFilter {
+            to: Some(own),
+            ..all
+        })
+        .1;
         assert!(!one_side.contains("UNION"), "{one_side}");
         let fetching = plan(OLDEST, 4);
         let by_place = "messages_open (to_agent=?";
-        assert!(fetching.iter().any(|step| step.contains(by_place)), "{fetching:#?}");
-        assert!(!fetching.iter().any(|step| step.contains("TEMP B-TREE FOR ORDER BY")), "{fetching:#?}");
+        assert!(
+            fetching.iter().any(|step| step.contains(by_place)),
+            "{fetching:#?}"
+        );
+        assert!(
+            !fetching
+                .iter()
+                .any(|step| step.contains("TEMP B-TREE FOR ORDER BY")),
+            "{fetching:#?}"
+        );
         let pushed = plan(&format!("SELECT seq FROM messages {PUSHED}"), 2);
-        assert!(pushed.iter().any(|step| step.starts_with("SEARCH messages")), "{pushed:#?}");
+        assert!(
+            pushed
+                .iter()
+                .any(|step| step.starts_with("SEARCH messages")),
+            "{pushed:#?}"
+        );
         let waiting = plan(WAITING, 2);
-        assert!(waiting.iter().any(|step| step.contains("COVERING INDEX messages_open")), "{waiting:#?}");
+        assert!(
+            waiting
+                .iter()
+                .any(|step| step.contains("COVERING INDEX messages_open")),
+            "{waiting:#?}"
+        );
     }
 }

@@ -43,9 +43,17 @@ pub struct Setting<'a> {
 pub async fn apply(
     sql: &Sql<'_>,
     batch: &Batch,
-    Setting { rules, cache, locks }: Setting<'_>,
+    Setting {
+        rules,
+        cache,
+        locks,
+    }: Setting<'_>,
 ) -> Result<BatchResult, Failure> {
-    let mut loader = Loader { allowances: Allowances::new(rules.version, batch.now), cache, locks };
+    let mut loader = Loader {
+        allowances: Allowances::new(rules.version, batch.now),
+        cache,
+        locks,
+    };
     let (mut rest, mut deferred) = (None, HashSet::new());
     if locks == Locks::Skip {
         let blocked = Box::pin(blocked::find(sql, batch, rules)).await?;
@@ -56,8 +64,10 @@ pub async fn apply(
         deferred = blocked.tasks;
     }
     let batch = rest.as_ref().unwrap_or(batch);
-    let limited =
-        submissions(batch, rules).iter().flat_map(|task| rules::open::allowances_of(rules, task)).collect();
+    let limited = submissions(batch, rules)
+        .iter()
+        .flat_map(|task| rules::open::allowances_of(rules, task))
+        .collect();
     let open_limits = Box::pin(rules::open::lock(sql, rules, limited, batch.now)).await?;
     let outcomes = Box::pin(KnownOutcomes::read(sql, ending_agents(batch), locks));
     let deciding = Box::pin(decide(sql, batch, rules, &mut loader, open_limits));
@@ -70,8 +80,9 @@ pub async fn apply(
     let mut result = BatchResult { deferred, ..result };
     locks::read_inputs(sql, &mut jobs).await?;
     // All at once: each fence that is found missing costs an attempt.
-    let with_parts =
-        jobs.iter().filter(|job| job.work.waits.parts > 0 && job.has_just_ended() && job.last_seq.is_none());
+    let with_parts = jobs
+        .iter()
+        .filter(|job| job.work.waits.parts > 0 && job.has_just_ended() && job.last_seq.is_none());
     let with_parts = with_parts.map(|job| job.id).collect();
     Box::pin(journals::detach(sql, with_parts)).await?;
     Box::pin(steps::batch::write(sql, batch, &mut jobs)).await?;
@@ -86,28 +97,44 @@ pub async fn apply(
     let queue = QueueChanges {
         positions: positions::take(sql, &jobs, &batch.floors, batch.now).await?,
         heartbeat: batch.heartbeat.as_ref(),
-        assumptions: Some(Assumptions { rules_version: rules.version, has_webhooks: cache.has_webhooks() }),
+        assumptions: Some(Assumptions {
+            rules_version: rules.version,
+            has_webhooks: cache.has_webhooks(),
+        }),
         outcomes,
     };
     jobs::save(sql, &mut jobs, &queue, batch.now).await?;
     Box::pin(rules::open::add_new(sql, rules, &jobs)).await?;
-    Box::pin(rules::batch::write(sql, &mut rule_changes, &loader.allowances)).await?;
+    Box::pin(rules::batch::write(
+        sql,
+        &mut rule_changes,
+        &loader.allowances,
+    ))
+    .await?;
     result.allowance_due_at = rule_changes.due_at();
-    let new_messages = batch.new_jobs.iter().filter_map(|job| Some((job.lane, job.position()?)));
+    let new_messages = batch
+        .new_jobs
+        .iter()
+        .filter_map(|job| Some((job.lane, job.position()?)));
     let unlimited = jobs.iter().filter(|job| !job.is_limited());
     let newly_queued = unlimited.filter_map(|job| Some((job.lane, *queue.positions.get(&job.id)?)));
     for (lane, position) in new_messages.chain(newly_queued) {
         let lowest = result.queued.entry(lane).or_insert(position);
         *lowest = position.min(*lowest);
     }
-    result.jobs = jobs.into_iter().map(|job| (job.id, Arc::new(job))).collect();
+    result.jobs = jobs
+        .into_iter()
+        .map(|job| (job.id, Arc::new(job)))
+        .collect();
     Ok(result)
 }
 
 /// The agents whose calls may count for their reputation.
 fn ending_agents(batch: &Batch) -> Vec<AgentId> {
     let agents = batch.events.iter().filter_map(|(_, event)| match event {
-        Event::Call(worker, _, Act::Complete(_) | Act::Fail { .. } | Act::GiveUp(_)) => Some(worker.agent),
+        Event::Call(worker, _, Act::Complete(_) | Act::Fail { .. } | Act::GiveUp(_)) => {
+            Some(worker.agent)
+        }
         _ => None,
     });
     agents.collect::<BTreeSet<_>>().into_iter().collect()
@@ -121,7 +148,11 @@ async fn decide(
     open_limits: Vec<AllowanceId>,
 ) -> Result<(Vec<Job>, RuleChanges, BatchResult), Failure> {
     let claimants = batch.claimants();
-    let uncounted = claimants.iter().copied().filter(|agent| !batch.claims.contains_key(agent)).collect();
+    let uncounted = claimants
+        .iter()
+        .copied()
+        .filter(|agent| !batch.claims.contains_key(agent))
+        .collect();
     let (mut jobs, candidates, claims, taken_keys) = try_join4(
         locks::of_events(sql, batch),
         workers::candidates(sql, &claimants, batch.now),
@@ -137,7 +168,9 @@ async fn decide(
     apply_events(sql, batch, &mut assigner, loader, jobs, open_limits).await?;
     assigner.want_allowances_after_events();
     if batch.has_due_allowances {
-        assigner.admission.want_due(rules::batch::due(sql, batch.now).await?);
+        assigner
+            .admission
+            .want_due(rules::batch::due(sql, batch.now).await?);
     }
     // The first scan's rows are read first, so that their allowances are locked together with the others.
     let mut scans = batch.scans.iter();
@@ -180,12 +213,20 @@ async fn apply_events(
 ) -> Result<(), Failure> {
     conversations::batch::read(sql, batch, &jobs, &mut assigner.relations).await?;
     // The conversations are locked by now, so the counts agree with the turns that a new one may replace.
-    assigner.relations.open_counts =
-        Box::pin(rules::open::read(sql, assigner.admission.rules(), open_limits)).await?;
+    assigner.relations.open_counts = Box::pin(rules::open::read(
+        sql,
+        assigner.admission.rules(),
+        open_limits,
+    ))
+    .await?;
     assigner.want_allowances_for_events(&jobs);
     if assigner.admission.has_wanted() {
         // Whoever has one of them may be waiting for an allowance, so they must be locked before those.
-        Box::pin(locks::relatives(sql, jobs.iter().flat_map(Job::relatives).collect())).await?;
+        Box::pin(locks::relatives(
+            sql,
+            jobs.iter().flat_map(Job::relatives).collect(),
+        ))
+        .await?;
     }
     load_allowances(sql, assigner, loader).await?;
     while let Some(missing) = assigner.apply_events(std::mem::take(&mut jobs)) {
@@ -213,12 +254,15 @@ async fn read_scan<'a>(
     assigner: &mut Assigner<'a>,
     scan: Option<&'a Scan>,
 ) -> Result<Option<Found<'a>>, Failure> {
-    let Some((scan, cursor)) = scan.and_then(|scan| Some((scan, assigner.begin_scan(scan)?))) else {
+    let Some((scan, cursor)) = scan.and_then(|scan| Some((scan, assigner.begin_scan(scan)?)))
+    else {
         return Ok(None);
     };
     let rows = locks::front(sql, scan, cursor.limit).await?;
-    let unlocked =
-        rows.iter().filter_map(|(_, job)| assigner.relations.missing_conversation(job.as_ref()?)).collect();
+    let unlocked = rows
+        .iter()
+        .filter_map(|(_, job)| assigner.relations.missing_conversation(job.as_ref()?))
+        .collect();
     conversations::batch::try_lock(sql, unlocked, &mut assigner.relations).await?;
     for agent in assigner.unknown_loads(&cursor, &rows) {
         assigner.set_leased_load(agent, workers::leased_load(sql, agent).await?);
@@ -231,16 +275,24 @@ async fn assign_scanned(
     sql: &Sql<'_>,
     assigner: &mut Assigner<'_>,
     loader: &mut Loader<'_>,
-    Found { scan, mut cursor, mut rows }: Found<'_>,
+    Found {
+        scan,
+        mut cursor,
+        mut rows,
+    }: Found<'_>,
 ) -> Result<(), Failure> {
     // While a lock is held for long, the next poll is soon enough for the rows that it keeps.
-    if let Some(position) = assigner.skip_undecidable(&mut rows).filter(|_| loader.locks == Locks::Wait) {
+    if let Some(position) = assigner
+        .skip_undecidable(&mut rows)
+        .filter(|_| loader.locks == Locks::Wait)
+    {
         assigner.scan_again(scan.lane, position);
     }
     assigner.assign_queued(&mut cursor, rows);
     if assigner.wants_direct(&cursor) {
         let jobs = locks::claimable_direct(sql, scan.lane, cursor.limit).await?;
-        jobs.iter().for_each(|job| assigner.admission.want(job, Purpose::Decide));
+        jobs.iter()
+            .for_each(|job| assigner.admission.want(job, Purpose::Decide));
         load_allowances(sql, assigner, loader).await?;
         assigner.assign_direct(&mut cursor, jobs);
     }

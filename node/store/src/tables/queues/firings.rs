@@ -14,16 +14,32 @@ pub async fn apply(
     batch: &Batch,
     setting: batch::Setting<'_>,
 ) -> Result<BatchResult, Failure> {
-    let versions =
-        schedules::try_lock(sql, batch.firings.iter().map(|firing| firing.schedule.id).collect()).await?;
-    let is_current = |firing: &&Firing| versions.get(&firing.schedule.id) == Some(&firing.schedule.version);
+    let versions = schedules::try_lock(
+        sql,
+        batch
+            .firings
+            .iter()
+            .map(|firing| firing.schedule.id)
+            .collect(),
+    )
+    .await?;
+    let is_current =
+        |firing: &&Firing| versions.get(&firing.schedule.id) == Some(&firing.schedule.version);
     let mut firings: Vec<&Firing> = batch.firings.iter().filter(is_current).collect();
     if setting.locks == Locks::Skip {
         // A schedule that is left out stays due.
-        let blocked =
-            Box::pin(blocked::find(sql, &firings::batch_of(&firings, batch), setting.rules)).await?;
+        let blocked = Box::pin(blocked::find(
+            sql,
+            &firings::batch_of(&firings, batch),
+            setting.rules,
+        ))
+        .await?;
         firings.retain(|firing| {
-            let mut tasks = firing.job().map(|job| job.id).into_iter().chain(firing.interrupted());
+            let mut tasks = firing
+                .job()
+                .map(|job| job.id)
+                .into_iter()
+                .chain(firing.interrupted());
             !tasks.any(|task| blocked.tasks.contains(&task))
         });
     }

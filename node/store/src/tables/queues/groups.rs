@@ -8,25 +8,58 @@ use muster_protocol::tasks::lifecycle::job::MESSAGE_KEPT_MS;
 use crate::sql::{Failure, Row, Sql, values};
 use crate::tables::row_counts;
 
-pub async fn note_use(sql: &Sql<'_>, app: AppId, group: WorkGroup, groups_max: usize) -> Result<(), Failure> {
-    let WorkGroup { lane, channel, used_at } = group;
-    if sql.execute("UPDATE work_groups SET used_at = ?2 WHERE lane = ?1", &values![lane, used_at]).await? > 0
+pub async fn note_use(
+    sql: &Sql<'_>,
+    app: AppId,
+    group: WorkGroup,
+    groups_max: usize,
+) -> Result<(), Failure> {
+    let WorkGroup {
+        lane,
+        channel,
+        used_at,
+    } = group;
+    if sql
+        .execute(
+            "UPDATE work_groups SET used_at = ?2 WHERE lane = ?1",
+            &values![lane, used_at],
+        )
+        .await?
+        > 0
     {
         return Ok(());
     }
-    sql.lock("SELECT 1 FROM apps WHERE id = ?1 FOR NO KEY UPDATE", &values![app]).await?;
-    sql.execute("DELETE FROM work_groups WHERE used_at < ?1", &values![used_at.plus_ms(-MESSAGE_KEPT_MS)])
-        .await?;
+    sql.lock(
+        "SELECT 1 FROM apps WHERE id = ?1 FOR NO KEY UPDATE",
+        &values![app],
+    )
+    .await?;
+    sql.execute(
+        "DELETE FROM work_groups WHERE used_at < ?1",
+        &values![used_at.plus_ms(-MESSAGE_KEPT_MS)],
+    )
+    .await?;
     if row_counts::of(sql, row_counts::WORK_GROUPS, app.as_bytes()).await? >= groups_max {
         return Err(StoreError::LimitReached.into());
     }
     let insert = "INSERT INTO work_groups (lane, app, channel, used_at) VALUES (?1, ?2, ?3, ?4) ON CONFLICT DO NOTHING";
-    sql.execute(insert, &values![lane, app, channel, used_at]).await.map(drop)
+    sql.execute(insert, &values![lane, app, channel, used_at])
+        .await
+        .map(drop)
 }
 
 pub async fn since(sql: &Sql<'_>, since: Timestamp) -> Result<Vec<WorkGroup>, Failure> {
-    let read =
-        |row: &mut Row<'_>| Ok(WorkGroup { lane: row.take()?, channel: row.take()?, used_at: row.take()? });
-    sql.many("SELECT lane, channel, used_at FROM work_groups WHERE used_at >= ?1", &values![since], read)
-        .await
+    let read = |row: &mut Row<'_>| {
+        Ok(WorkGroup {
+            lane: row.take()?,
+            channel: row.take()?,
+            used_at: row.take()?,
+        })
+    };
+    sql.many(
+        "SELECT lane, channel, used_at FROM work_groups WHERE used_at >= ?1",
+        &values![since],
+        read,
+    )
+    .await
 }

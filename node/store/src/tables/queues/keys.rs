@@ -11,7 +11,10 @@ use crate::sql::{Failure, Row, Sql, values};
 
 /// The keys that stored tasks have. An expired key is freed, unless it is a child's.
 pub async fn taken(sql: &Sql<'_>, batch: &Batch) -> Result<HashSet<RequestHash>, Failure> {
-    let keys = batch.new_jobs.iter().filter_map(|job| job.task()?.payment.request.as_ref());
+    let keys = batch
+        .new_jobs
+        .iter()
+        .filter_map(|job| job.task()?.payment.request.as_ref());
     let keys: Vec<_> = keys.map(|key| Vec::from(values![key])).collect();
     let query = "SELECT request, created_at, parent IS NOT NULL FROM tasks WHERE request IN (?1)";
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?));

@@ -15,7 +15,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    ChildOrigin, DueWork, LaneCount, Orphan, Page, PageRequest, StoreError, StoreResult, WorkGroup, WorkStore,
+    ChildOrigin, DueWork, LaneCount, Orphan, Page, PageRequest, StoreError, StoreResult, WorkGroup,
+    WorkStore,
 };
 use muster_protocol::agents::account::Owner;
 use muster_protocol::base::ids::{AgentId, AppId, TaskId, TeamId};
@@ -46,7 +47,10 @@ impl SqlStore {
     ) -> StoreResult<BatchResult> {
         // The rules cannot change once a try has read them, but a first webhook can still be added.
         for has_stale_rules in [false, true] {
-            match self.try_batch_with(batch.clone(), origin.clone(), has_stale_rules).await {
+            match self
+                .try_batch_with(batch.clone(), origin.clone(), has_stale_rules)
+                .await
+            {
                 Err(StoreError::Conflict) => {}
                 result => return result,
             }
@@ -65,13 +69,24 @@ impl SqlStore {
         let statements = |locks| {
             let (batch, origin, cache) = (batch.clone(), origin.clone(), self.rules.clone());
             let apply: Transaction<BatchResult> = transaction!(|sql| {
-                let rules = if has_stale_rules { Box::pin(cache.refresh(sql)).await? } else { cache.get() };
-                let setting = batch::Setting { rules: &rules, cache: &cache, locks };
+                let rules = if has_stale_rules {
+                    Box::pin(cache.refresh(sql)).await?
+                } else {
+                    cache.get()
+                };
+                let setting = batch::Setting {
+                    rules: &rules,
+                    cache: &cache,
+                    locks,
+                };
                 if !batch.firings.is_empty() {
                     return Box::pin(firings::apply(sql, &batch, setting)).await;
                 }
                 let result = Box::pin(batch::apply(sql, &batch, setting)).await?;
-                match origin.as_deref().filter(|_| result.answers.iter().all(Result::is_ok)) {
+                match origin
+                    .as_deref()
+                    .filter(|_| result.answers.iter().all(Result::is_ok))
+                {
                     Some(ChildOrigin::Hiring(hiring)) => {
                         Box::pin(hirings::insert_hiring(sql, hiring)).await?
                     }
@@ -86,7 +101,9 @@ impl SqlStore {
         };
         let execution: Execution<'_> = match &self.database {
             Database::Embedded(database) => database.write(named, statements(Locks::Wait)),
-            Database::Postgres(database) => Box::pin(write_to_postgres(database, &batch, &statements)),
+            Database::Postgres(database) => {
+                Box::pin(write_to_postgres(database, &batch, &statements))
+            }
         };
         Typed::new(execution).await
     }
@@ -98,12 +115,15 @@ async fn write_to_postgres(
     statements: &(dyn Fn(Locks) -> Statements + Sync),
 ) -> StoreResult<Output> {
     let (contention, pool) = (&database.contention, &database.append_pool);
-    let may_end =
-        batch.affected_tasks(|event| !event.is_upkeep()).filter(|task| !batch.deferred.contains(task));
+    let may_end = batch
+        .affected_tasks(|event| !event.is_upkeep())
+        .filter(|task| !batch.deferred.contains(task));
     let detached = database.appends.detach(may_end.collect());
     if !batch.may_defer {
         detached.await?;
-        return contention.write_in_turns(pool, contention.lock_wait, batch.now, statements).await;
+        return contention
+            .write_in_turns(pool, contention.lock_wait, batch.now, statements)
+            .await;
     }
     match tokio::time::timeout(contention.lock_wait, detached).await {
         Ok(detached) => detached?,
@@ -126,7 +146,11 @@ impl WorkStore for SqlStore {
 
     async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult> {
         // Each time that another node was first to create a conversation or to use a key, one fewer is new.
-        let keyed = batch.new_jobs.iter().filter_map(|job| job.task()?.payment.request).count();
+        let keyed = batch
+            .new_jobs
+            .iter()
+            .filter_map(|job| job.task()?.payment.request)
+            .count();
         for _ in 0..batch.new_turns.len() + batch.firings.len() + keyed.min(KEY_CONFLICTS_MAX) {
             match self.try_batch(batch.clone(), None).await {
                 Err(StoreError::AlreadyExists) => {}
@@ -145,7 +169,8 @@ impl WorkStore for SqlStore {
     }
 
     async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<DueWork> {
-        self.read(transaction!(|sql| reads::due(sql, before, limit).await)).await
+        self.read(transaction!(|sql| reads::due(sql, before, limit).await))
+            .await
     }
 
     async fn orphans(
@@ -155,25 +180,47 @@ impl WorkStore for SqlStore {
         name: SmolStr,
         limit: usize,
     ) -> StoreResult<Vec<Orphan>> {
-        let (holders, orphans) =
-            self.read(transaction!(|sql| workers::orphans(sql, me, before, &name, limit).await)).await?;
+        let (holders, orphans) = self
+            .read(transaction!(|sql| workers::orphans(
+                sql, me, before, &name, limit
+            )
+            .await))
+            .await?;
         if orphans.is_empty() && !holders.is_empty() {
-            self.write(transaction!(|sql| workers::forget_holders(sql, &holders).await)).await?;
+            self.write(transaction!(
+                |sql| workers::forget_holders(sql, &holders).await
+            ))
+            .await?;
         }
         Ok(orphans)
     }
 
-    async fn lowest_positions(&self, lanes: Vec<Lane>, named: bool) -> StoreResult<Vec<(Lane, i64)>> {
-        let positions = self.read(transaction!(|sql| reads::lowest_positions(sql, &lanes).await)).await?;
-        let mut found: Vec<_> =
-            positions.iter().filter_map(|(lane, position)| Some((*lane, (*position)?))).collect();
+    async fn lowest_positions(
+        &self,
+        lanes: Vec<Lane>,
+        named: bool,
+    ) -> StoreResult<Vec<(Lane, i64)>> {
+        let positions = self
+            .read(transaction!(
+                |sql| reads::lowest_positions(sql, &lanes).await
+            ))
+            .await?;
+        let mut found: Vec<_> = positions
+            .iter()
+            .filter_map(|(lane, position)| Some((*lane, (*position)?)))
+            .collect();
         if named && found.len() < positions.len() {
-            let empty: Vec<_> =
-                positions.iter().filter(|(_, position)| position.is_none()).map(|(lane, _)| *lane).collect();
+            let empty: Vec<_> = positions
+                .iter()
+                .filter(|(_, position)| position.is_none())
+                .map(|(lane, _)| *lane)
+                .collect();
             let read = transaction!(|sql| reads::with_direct_tasks(sql, &empty).await);
             let providers = match &self.database {
                 Database::Embedded(_) => self.read(read).await?,
-                Database::Postgres(database) => Typed::new(database.read_by_key(read.statements)).await?,
+                Database::Postgres(database) => {
+                    Typed::new(database.read_by_key(read.statements)).await?
+                }
             };
             found.extend(providers.into_iter().map(|provider| (provider, START.0)));
         }
@@ -181,21 +228,32 @@ impl WorkStore for SqlStore {
     }
 
     async fn lanes_after(&self, after: Lane, limit: usize) -> StoreResult<Vec<Lane>> {
-        self.read(transaction!(|sql| reads::lanes_after(sql, after, limit).await)).await
+        self.read(transaction!(
+            |sql| reads::lanes_after(sql, after, limit).await
+        ))
+        .await
     }
 
     async fn front_of(&self, lane: Lane, limit: usize) -> StoreResult<Vec<Task>> {
-        self.read(transaction!(|sql| reads::front(sql, lane, limit).await)).await
+        self.read(transaction!(|sql| reads::front(sql, lane, limit).await))
+            .await
     }
 
     async fn count_waiting(&self, lane: Lane, floor: i64) -> StoreResult<u64> {
         let count = counting("work WHERE lane = ?1 AND turn >= ?2");
-        self.read(transaction!(|sql| sql.count(&count, &values![lane, floor]).await)).await
+        self.read(transaction!(|sql| sql
+            .count(&count, &values![lane, floor])
+            .await))
+            .await
     }
 
     async fn count_open(&self, owner: [u8; 16]) -> StoreResult<u64> {
         self.read(transaction!(|sql| {
-            sql.count("SELECT count(*) FROM work WHERE owner = ?1", &values![owner]).await
+            sql.count(
+                "SELECT count(*) FROM work WHERE owner = ?1",
+                &values![owner],
+            )
+            .await
         }))
         .await
     }
@@ -206,7 +264,11 @@ impl WorkStore for SqlStore {
         lanes: Vec<Lane>,
         page: PageRequest,
     ) -> StoreResult<Page<LaneCount>> {
-        self.read(transaction!(|sql| reads::lane_counts(sql, owner, &lanes, &page).await)).await
+        self.read(transaction!(|sql| reads::lane_counts(
+            sql, owner, &lanes, &page
+        )
+        .await))
+            .await
     }
 
     async fn candidates(
@@ -214,7 +276,10 @@ impl WorkStore for SqlStore {
         agents: Vec<AgentId>,
         now: Timestamp,
     ) -> StoreResult<HashMap<AgentId, Candidate>> {
-        self.read_shared(transaction!(|sql| workers::candidates(sql, &agents, now).await)).await
+        self.read_shared(transaction!(
+            |sql| workers::candidates(sql, &agents, now).await
+        ))
+        .await
     }
 
     async fn agents_within(
@@ -222,31 +287,51 @@ impl WorkStore for SqlStore {
         audience: QueueAudience,
         agents: Vec<AgentId>,
     ) -> StoreResult<Vec<AgentId>> {
-        self.read_shared(transaction!(|sql| workers::within(sql, audience, &agents).await)).await
+        self.read_shared(transaction!(
+            |sql| workers::within(sql, audience, &agents).await
+        ))
+        .await
     }
 
     async fn claims_of(&self, agents: Vec<AgentId>) -> StoreResult<Vec<(TaskId, AgentId, String)>> {
-        self.read(transaction!(|sql| workers::claims_of(sql, &agents).await)).await
+        self.read(transaction!(|sql| workers::claims_of(sql, &agents).await))
+            .await
     }
 
     async fn note_team_worker(&self, team: TeamId, agent: AgentId) -> StoreResult<bool> {
         const KNOWN: &str = "SELECT 1 FROM team_workers WHERE agent = ?1 AND team = ?2";
-        if self.read(transaction!(|sql| sql.exists(KNOWN, &values![agent, team]).await)).await? {
+        if self
+            .read(transaction!(|sql| sql
+                .exists(KNOWN, &values![agent, team])
+                .await))
+            .await?
+        {
             return Ok(false);
         }
-        const NOTE: &str = "INSERT INTO team_workers (agent, team) VALUES (?1, ?2) ON CONFLICT DO NOTHING";
-        self.write(transaction!(|sql| Ok(sql.execute(NOTE, &values![agent, team]).await? > 0))).await
+        const NOTE: &str =
+            "INSERT INTO team_workers (agent, team) VALUES (?1, ?2) ON CONFLICT DO NOTHING";
+        self.write(transaction!(|sql| Ok(sql
+            .execute(NOTE, &values![agent, team])
+            .await?
+            > 0)))
+            .await
     }
 
     async fn dead_letters(&self, of: Owner, page: PageRequest) -> StoreResult<Page<Task>> {
-        self.read_list(transaction!(|sql| reads::dead_letters(sql, of, &page).await)).await
+        self.read_list(transaction!(|sql| reads::dead_letters(sql, of, &page).await))
+            .await
     }
 
     async fn use_group(&self, app: AppId, group: WorkGroup, groups_max: usize) -> StoreResult<()> {
-        self.write(transaction!(|sql| groups::note_use(sql, app, group, groups_max).await)).await
+        self.write(transaction!(|sql| groups::note_use(
+            sql, app, group, groups_max
+        )
+        .await))
+            .await
     }
 
     async fn groups_since(&self, since: Timestamp) -> StoreResult<Vec<WorkGroup>> {
-        self.read(transaction!(|sql| groups::since(sql, since).await)).await
+        self.read(transaction!(|sql| groups::since(sql, since).await))
+            .await
     }
 }

@@ -18,20 +18,35 @@ pub async fn due(sql: &Sql<'_>, before: Timestamp, limit: usize) -> Result<DueWo
     let list =
         "SELECT * FROM (SELECT id, due_at FROM work WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2) AS jobs
         UNION ALL SELECT NULL, min(due_at) FROM allowances WHERE due_at <= ?1";
-    let rows: Vec<(Option<TaskId>, Option<Timestamp>)> =
-        sql.many(list, &values![before, limit], |row| Ok((row.take()?, row.take()?))).await?;
+    let rows: Vec<(Option<TaskId>, Option<Timestamp>)> = sql
+        .many(list, &values![before, limit], |row| {
+            Ok((row.take()?, row.take()?))
+        })
+        .await?;
     let mut jobs: Vec<_> = rows.iter().filter_map(|(id, at)| id.zip(*at)).collect();
     jobs.sort_by_key(|(_, at)| *at);
-    Ok(DueWork { jobs, allowance_at: rows.iter().find(|(id, _)| id.is_none()).and_then(|(_, at)| *at) })
+    Ok(DueWork {
+        jobs,
+        allowance_at: rows
+            .iter()
+            .find(|(id, _)| id.is_none())
+            .and_then(|(_, at)| *at),
+    })
 }
 
 /// `None` for a lane in which nothing waits.
-pub async fn lowest_positions(sql: &Sql<'_>, lanes: &[Lane]) -> Result<Vec<(Lane, Option<i64>)>, Failure> {
+pub async fn lowest_positions(
+    sql: &Sql<'_>,
+    lanes: &[Lane],
+) -> Result<Vec<(Lane, Option<i64>)>, Failure> {
     let list = format!(
         "SELECT wanted.value, (SELECT min(turn) FROM work WHERE lane = wanted.value AND turn IS NOT NULL) FROM {}",
         listed_ids(sql.dialect())
     );
-    sql.many(&list, &[Value::Ids(lanes.to_vec())], |row| Ok((row.take()?, row.take()?))).await
+    sql.many(&list, &[Value::Ids(lanes.to_vec())], |row| {
+        Ok((row.take()?, row.take()?))
+    })
+    .await
 }
 
 /// The `providers` whose pools have direct tasks to claim.
@@ -41,7 +56,8 @@ pub async fn with_direct_tasks(sql: &Sql<'_>, providers: &[Lane]) -> Result<Vec<
         listed_ids(sql.dialect()),
         claimable_direct_of(sql, "wanted.value")
     );
-    sql.many(&list, &[Value::Ids(providers.to_vec())], |row| row.take()).await
+    sql.many(&list, &[Value::Ids(providers.to_vec())], |row| row.take())
+        .await
 }
 
 /// Lists distinct lanes, without wait lanes, by an index skip scan.
@@ -51,7 +67,10 @@ pub async fn lanes_after(sql: &Sql<'_>, after: Lane, limit: usize) -> Result<Vec
             SELECT (SELECT w.lane FROM work w WHERE w.lane > lanes.lane AND w.lane < ?3 AND w.turn IS NOT NULL ORDER BY w.lane LIMIT 1)
             FROM lanes WHERE lanes.lane IS NOT NULL
         ) SELECT lane FROM lanes WHERE lane > ?1 LIMIT ?2";
-    sql.many(list, &values![after, limit, FIRST_WAIT_LANE], |row| row.take()).await
+    sql.many(list, &values![after, limit, FIRST_WAIT_LANE], |row| {
+        row.take()
+    })
+    .await
 }
 
 pub async fn front(sql: &Sql<'_>, lane: Lane, limit: usize) -> Result<Vec<Task>, Failure> {
@@ -72,11 +91,27 @@ pub async fn lane_counts(
     let all = "SELECT lane FROM (SELECT lane FROM work WHERE owner = ?1 AND lane < ?3 UNION SELECT lane FROM work WHERE lane = ANY(?2)) AS used
         WHERE NOT EXISTS (SELECT 1 FROM agents WHERE id = lane) ORDER BY lane";
     let all: Vec<Lane> = sql
-        .many(all, &[owner.into(), Value::Ids(lanes.to_vec()), FIRST_WAIT_LANE.into()], |row| row.take())
+        .many(
+            all,
+            &[
+                owner.into(),
+                Value::Ids(lanes.to_vec()),
+                FIRST_WAIT_LANE.into(),
+            ],
+            |row| row.take(),
+        )
         .await?;
-    let later =
-        all.iter().copied().filter(|lane| Some(*lane) > request.after).take(request.limit + 1).collect();
-    let Page { items: lanes, total, next } = page(later, request.limit, all.len() as u64, |lane| *lane);
+    let later = all
+        .iter()
+        .copied()
+        .filter(|lane| Some(*lane) > request.after)
+        .take(request.limit + 1)
+        .collect();
+    let Page {
+        items: lanes,
+        total,
+        next,
+    } = page(later, request.limit, all.len() as u64, |lane| *lane);
     let count = format!(
         "SELECT {}, waiting, later, claimed, oldest FROM (
             SELECT (SELECT w.id FROM work w WHERE w.lane = work.lane ORDER BY w.turn LIMIT 1) AS sample, count(turn) AS waiting,
@@ -95,15 +130,24 @@ pub async fn lane_counts(
             oldest_at: row.take()?,
         })
     };
-    Ok(Page { items: sql.many(&count, &[Value::Ids(lanes)], read).await?, total, next })
+    Ok(Page {
+        items: sql.many(&count, &[Value::Ids(lanes)], read).await?,
+        total,
+        next,
+    })
 }
 
-pub async fn dead_letters(sql: &Sql<'_>, of: Owner, request: &PageRequest) -> Result<Page<Task>, Failure> {
+pub async fn dead_letters(
+    sql: &Sql<'_>,
+    of: Owner,
+    request: &PageRequest,
+) -> Result<Page<Task>, Failure> {
     let (id, rows) = match of {
         Owner::Agent(agent) => (*agent.as_bytes(), "dead_letters WHERE client = ?1"),
-        Owner::User(user) => {
-            (*user.as_bytes(), "dead_letters WHERE client IN (SELECT id FROM agents WHERE owner = ?1)")
-        }
+        Owner::User(user) => (
+            *user.as_bytes(),
+            "dead_letters WHERE client IN (SELECT id FROM agents WHERE owner = ?1)",
+        ),
     };
     let total = sql.count(&counting(rows), &values![id]).await?;
     let list = format!(
@@ -111,6 +155,16 @@ pub async fn dead_letters(sql: &Sql<'_>, of: Owner, request: &PageRequest) -> Re
         ORDER BY id DESC",
         *LISTED
     );
-    let items = sql.many(&list, &values![id, before(request), page_rows(request)], read_task).await?;
-    reads::fill_page(sql, page(items, request.limit, total, |task| *task.id.as_bytes())).await
+    let items = sql
+        .many(
+            &list,
+            &values![id, before(request), page_rows(request)],
+            read_task,
+        )
+        .await?;
+    reads::fill_page(
+        sql,
+        page(items, request.limit, total, |task| *task.id.as_bytes()),
+    )
+    .await
 }

@@ -45,8 +45,10 @@ pub async fn candidates(
     };
     let records = sql.many(&records, &values, read).await?;
     let has_teams_or_blocks = records.iter().any(|(_, has_any)| *has_any);
-    let mut found: HashMap<AgentId, Candidate> =
-        records.into_iter().map(|(candidate, _)| (candidate.agent.id, candidate)).collect();
+    let mut found: HashMap<AgentId, Candidate> = records
+        .into_iter()
+        .map(|(candidate, _)| (candidate.agent.id, candidate))
+        .collect();
     if !has_teams_or_blocks {
         return Ok(found);
     }
@@ -56,7 +58,11 @@ pub async fn candidates(
         UNION ALL SELECT other, NULL, agent FROM blocks WHERE other = ANY(?1) AND (until IS NULL OR until > ?2)"
     );
     let read_tie = |row: &mut Row<'_>| {
-        Ok((row.take::<AgentId>()?, row.take::<Option<TeamId>>()?, row.take::<Option<AgentId>>()?))
+        Ok((
+            row.take::<AgentId>()?,
+            row.take::<Option<TeamId>>()?,
+            row.take::<Option<AgentId>>()?,
+        ))
     };
     for (agent, team, blocked) in sql.many(&ties, &values, read_tie).await? {
         if let Some(candidate) = found.get_mut(&agent) {
@@ -75,27 +81,44 @@ pub async fn within(
     let (list, of) = match audience {
         QueueAudience::Anybody => return Ok(agents.to_vec()),
         QueueAudience::Provider(provider) | QueueAudience::Handler(provider) => {
-            return Ok(agents.iter().copied().filter(|agent| *agent == provider).collect());
+            return Ok(agents
+                .iter()
+                .copied()
+                .filter(|agent| *agent == provider)
+                .collect());
         }
-        QueueAudience::Owner(user) => {
-            ("SELECT id FROM agents WHERE owner = ?1 AND id = ANY(?2)".into(), user.into())
-        }
-        QueueAudience::Team(team) => {
-            (format!("SELECT agent FROM {TEAM_WORKERS} WHERE team = ?1 AND agent = ANY(?2)"), team.into())
-        }
+        QueueAudience::Owner(user) => (
+            "SELECT id FROM agents WHERE owner = ?1 AND id = ANY(?2)".into(),
+            user.into(),
+        ),
+        QueueAudience::Team(team) => (
+            format!("SELECT agent FROM {TEAM_WORKERS} WHERE team = ?1 AND agent = ANY(?2)"),
+            team.into(),
+        ),
     };
-    sql.many(&list, &[of, Value::ids(agents.iter().copied())], |row| row.take()).await
+    sql.many(&list, &[of, Value::ids(agents.iter().copied())], |row| {
+        row.take()
+    })
+    .await
 }
 
-pub async fn claims_of(sql: &Sql<'_>, agents: &[AgentId]) -> Result<Vec<(TaskId, AgentId, String)>, Failure> {
+pub async fn claims_of(
+    sql: &Sql<'_>,
+    agents: &[AgentId],
+) -> Result<Vec<(TaskId, AgentId, String)>, Failure> {
     let list =
         "SELECT id, provider, capability FROM tasks WHERE provider = ANY(?1) AND status = 'in_progress'
         AND provider <> (SELECT lane FROM work WHERE work.id = tasks.id)";
-    sql.many(list, &[Value::ids(agents.iter().copied())], |row| Ok((row.take()?, row.take()?, row.take()?)))
-        .await
+    sql.many(list, &[Value::ids(agents.iter().copied())], |row| {
+        Ok((row.take()?, row.take()?, row.take()?))
+    })
+    .await
 }
 
-pub async fn count_claims(sql: &Sql<'_>, agents: Vec<AgentId>) -> Result<Vec<(AgentId, usize)>, Failure> {
+pub async fn count_claims(
+    sql: &Sql<'_>,
+    agents: Vec<AgentId>,
+) -> Result<Vec<(AgentId, usize)>, Failure> {
     if agents.is_empty() {
         return Ok(Vec::new());
     }
@@ -103,7 +126,10 @@ pub async fn count_claims(sql: &Sql<'_>, agents: Vec<AgentId>) -> Result<Vec<(Ag
         "SELECT (SELECT provider FROM tasks WHERE tasks.id = work.id), count(*) FROM work
         WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' GROUP BY 1"
     );
-    sql.many(&count, &[Value::ids(agents)], |row| Ok((row.take()?, row.take()?))).await
+    sql.many(&count, &[Value::ids(agents)], |row| {
+        Ok((row.take()?, row.take()?))
+    })
+    .await
 }
 
 /// What an agent holds under leases.
@@ -115,7 +141,9 @@ pub async fn leased_load(sql: &Sql<'_>, agent: AgentId) -> Result<Load, Failure>
         let id = row.take()?;
         Ok(damaged::work(row.cell()?, id)?.suspect_limit())
     };
-    Ok(Load::of(sql.many(&list, &[Value::ids([agent])], read).await?))
+    Ok(Load::of(
+        sql.many(&list, &[Value::ids([agent])], read).await?,
+    ))
 }
 
 /// A holder, and when it was last seen.
@@ -130,13 +158,20 @@ pub async fn orphans(
     limit: usize,
 ) -> Result<(Vec<Holder>, Vec<Orphan>), Failure> {
     let dead = "SELECT id, seen_at FROM holders WHERE id <> ?1 AND (seen_at < ?2 OR node = ?3) ORDER BY id";
-    let dead: Vec<Holder> =
-        sql.many(dead, &values![me, before, name.as_str()], |row| Ok((row.take()?, row.take()?))).await?;
+    let dead: Vec<Holder> = sql
+        .many(dead, &values![me, before, name.as_str()], |row| {
+            Ok((row.take()?, row.take()?))
+        })
+        .await?;
     if dead.is_empty() {
         return Ok((dead, Vec::new()));
     }
-    let list = "SELECT id, holder, state FROM work WHERE holder = ANY(?1) AND holder IS NOT NULL LIMIT ?2";
-    let values = [Value::Ints(dead.iter().map(|(id, _)| *id).collect()), limit.into()];
+    let list =
+        "SELECT id, holder, state FROM work WHERE holder = ANY(?1) AND holder IS NOT NULL LIMIT ?2";
+    let values = [
+        Value::Ints(dead.iter().map(|(id, _)| *id).collect()),
+        limit.into(),
+    ];
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
         Ok((id, row.take()?, damaged::work(row.cell()?, id)?))
@@ -148,12 +183,21 @@ pub async fn orphans(
         let load = loads.entry(socket(work)).or_default();
         *load = load.with(work.suspect_limit());
     }
-    let orphan = |(task, holder, work)| Orphan { task, holder, load: loads[&socket(&work)] };
+    let orphan = |(task, holder, work)| Orphan {
+        task,
+        holder,
+        load: loads[&socket(&work)],
+    };
     Ok((dead, claims.into_iter().map(orphan).collect()))
 }
 
 /// Deletes holders, except those seen again since.
 pub async fn forget_holders(sql: &Sql<'_>, holders: &[Holder]) -> Result<(), Failure> {
-    let rows: Vec<_> = holders.iter().map(|(id, seen_at)| Vec::from(values![*id, *seen_at])).collect();
-    sql.each("DELETE FROM holders WHERE id = ?1 AND seen_at = ?2", &rows).await.map(drop)
+    let rows: Vec<_> = holders
+        .iter()
+        .map(|(id, seen_at)| Vec::from(values![*id, *seen_at]))
+        .collect();
+    sql.each("DELETE FROM holders WHERE id = ?1 AND seen_at = ?2", &rows)
+        .await
+        .map(drop)
 }

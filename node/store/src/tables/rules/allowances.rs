@@ -29,8 +29,16 @@ use crate::tables::tasks::rules_version::{VERSION, check_version};
 const FORMAT: usize = 50;
 /// Older nodes take this one lock, exclusively, for all allowances. Its key is `rules` in ASCII.
 const OLDER_NODES_LOCK: &str = "pg_advisory_xact_lock_shared(491261224307)";
-const ROWS: Lockable = Lockable { table: "allowances", key: "id", strength: "UPDATE" };
-pub const SHARED_ROWS: SharedRows = SharedRows { table: "allowances", key: "id", condition: "true" };
+const ROWS: Lockable = Lockable {
+    table: "allowances",
+    key: "id",
+    strength: "UPDATE",
+};
+pub const SHARED_ROWS: SharedRows = SharedRows {
+    table: "allowances",
+    key: "id",
+    condition: "true",
+};
 
 /// The newest state of the allowance `a`.
 pub const STATE: &str = "coalesce((SELECT state FROM allowance_versions v WHERE v.id = a.id ORDER BY version DESC LIMIT 1), a.state)";
@@ -38,7 +46,9 @@ pub const STATE: &str = "coalesce((SELECT state FROM allowance_versions v WHERE 
 /// A damaged window counts anew.
 pub fn read_state(cell: Cell<'_>) -> AllowanceState {
     let read = (!matches!(cell, Cell::Null)).then(|| serde_json::from_slice(cell.bytes()));
-    let state = read.transpose().inspect_err(|_| Damage::somewhere_in("allowances").report());
+    let state = read
+        .transpose()
+        .inspect_err(|_| Damage::somewhere_in("allowances").report());
     state.ok().flatten().unwrap_or_default()
 }
 
@@ -61,7 +71,13 @@ pub struct Allowances {
 
 impl Allowances {
     pub fn new(rules_version: i64, now: Timestamp) -> Self {
-        Self { now, rules_version, has_begun: false, locked: HashSet::new(), locations: HashMap::new() }
+        Self {
+            now,
+            rules_version,
+            has_begun: false,
+            locked: HashSet::new(),
+            locations: HashMap::new(),
+        }
     }
 
     pub fn has_locks(&self) -> bool {
@@ -71,7 +87,8 @@ impl Allowances {
     /// Keeps older nodes and changes of rules out. Both come before any allowance in the order of locks.
     async fn begin(&mut self, sql: &Sql<'_>) -> Result<(), Failure> {
         if !std::mem::replace(&mut self.has_begun, true) {
-            sql.lock(&format!("SELECT {OLDER_NODES_LOCK}, {VERSION}"), &[]).await?;
+            sql.lock(&format!("SELECT {OLDER_NODES_LOCK}, {VERSION}"), &[])
+                .await?;
         }
         Ok(())
     }
@@ -91,9 +108,14 @@ impl Allowances {
         // PostgreSQL locks an existing row even though the condition keeps it from writing a new version.
         let lock = "INSERT INTO allowances (id, owner, due_at, state) VALUES (?1, ?2, ?3, ?4)
             ON CONFLICT (id) DO UPDATE SET owner = excluded.owner WHERE false";
-        let (due_at, state) = (self.now.plus_ms(KEPT_IDLE_MS), Json::of(&AllowanceState::default()));
-        let rows: Vec<_> =
-            wanted.into_iter().map(|(id, owner)| Vec::from(values![id, owner, due_at, &state])).collect();
+        let (due_at, state) = (
+            self.now.plus_ms(KEPT_IDLE_MS),
+            Json::of(&AllowanceState::default()),
+        );
+        let rows: Vec<_> = wanted
+            .into_iter()
+            .map(|(id, owner)| Vec::from(values![id, owner, due_at, &state]))
+            .collect();
         sql.defer_each(lock, &rows).await
     }
 
@@ -107,7 +129,9 @@ impl Allowances {
         let mut busy = HashSet::new();
         if sql.dialect() == Dialect::Postgres && !wanted.is_empty() {
             self.begin(sql).await?;
-            busy = ROWS.try_lock(sql, wanted.iter().map(|(id, _)| *id).collect()).await?;
+            busy = ROWS
+                .try_lock(sql, wanted.iter().map(|(id, _)| *id).collect())
+                .await?;
         }
         wanted.retain(|(id, _)| !busy.contains(id));
         self.lock(sql, wanted).await.map(|()| busy)
@@ -129,18 +153,32 @@ impl Allowances {
         {
             check_version(version, self.rules_version)?;
             self.locations.insert(id, location);
-            found.push((id, StoredAllowance { is_locked: self.locked.contains(&id), ..stored }));
+            found.push((
+                id,
+                StoredAllowance {
+                    is_locked: self.locked.contains(&id),
+                    ..stored
+                },
+            ));
         }
         Ok(found)
     }
 
     /// Adds the writes for allowances that were locked and read. `None` deletes one.
-    pub fn write<'a>(&self, changes: &[(AllowanceId, Option<AllowanceRow>)], writes: &mut Writes<'a>) {
-        let (mut rows, mut due, mut first, mut next) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    pub fn write<'a>(
+        &self,
+        changes: &[(AllowanceId, Option<AllowanceRow>)],
+        writes: &mut Writes<'a>,
+    ) {
+        let (mut rows, mut due, mut first, mut next) =
+            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let (mut unused, mut outdated) = (Vec::new(), Vec::new());
         for (id, row) in changes {
-            let Location { version, due_at, has_older_nodes } =
-                self.locations.get(id).copied().unwrap_or_default();
+            let Location {
+                version,
+                due_at,
+                has_older_nodes,
+            } = self.locations.get(id).copied().unwrap_or_default();
             if row.is_none() || has_older_nodes {
                 outdated.extend(version.map(|version| Vec::from(values![*id, version])));
             }
@@ -155,10 +193,14 @@ impl Allowances {
                 None => first.push(Vec::from(values![*id, row.owner, row.claims, state])),
             }
             due.extend(
-                (!has_older_nodes && row.due_at != due_at).then(|| Vec::from(values![*id, row.due_at])),
+                (!has_older_nodes && row.due_at != due_at)
+                    .then(|| Vec::from(values![*id, row.due_at])),
             );
         }
-        writes.add("UPDATE allowances SET due_at = ?2, state = ?3 WHERE id IN (?1)", rows);
+        writes.add(
+            "UPDATE allowances SET due_at = ?2, state = ?3 WHERE id IN (?1)",
+            rows,
+        );
         writes.add("UPDATE allowances SET due_at = ?2 WHERE id IN (?1)", due);
         writes.add("DELETE FROM allowances WHERE id IN (?1)", unused);
         writes.add(
@@ -169,7 +211,10 @@ impl Allowances {
             "UPDATE allowance_versions SET version = version + 1, claims = ?3, state = ?4 WHERE id IN (?1) AND version = ?2",
             next,
         );
-        writes.add("DELETE FROM allowance_versions WHERE id IN (?1) AND version = ?2", outdated);
+        writes.add(
+            "DELETE FROM allowance_versions WHERE id IN (?1) AND version = ?2",
+            outdated,
+        );
     }
 }
 
@@ -177,14 +222,16 @@ impl Allowances {
 /// only checked when the allowance is due.
 fn query(dialect: Dialect) -> String {
     let (has_older_nodes, versions) = match dialect {
-        Dialect::Sqlite => ("false".into(), "allowance_versions v ON v.id = wanted.value"),
+        Dialect::Sqlite => (
+            "false".into(),
+            "allowance_versions v ON v.id = wanted.value",
+        ),
         Dialect::Postgres => (
             any_recent_writer_before(FORMAT),
             "LATERAL (SELECT * FROM allowance_versions WHERE id = wanted.value ORDER BY version DESC LIMIT 1) v ON true",
         ),
     };
-    let has_wait_lanes =
-        "(SELECT lane FROM wait_lanes WHERE allowance = wanted.value ORDER BY served_at LIMIT 1) IS NOT NULL";
+    let has_wait_lanes = "(SELECT lane FROM wait_lanes WHERE allowance = wanted.value ORDER BY served_at LIMIT 1) IS NOT NULL";
     format!(
         "SELECT wanted.value, {VERSION}, v.version, a.due_at, {has_older_nodes}, {has_wait_lanes},
              CASE WHEN v.claims IS NULL OR a.due_at <= ?2 OR {has_older_nodes}
@@ -198,9 +245,32 @@ fn query(dialect: Dialect) -> String {
 /// Also returns the version of the rules.
 fn read_row(row: &mut Row<'_>) -> Result<(AllowanceId, i64, Location, StoredAllowance), Failure> {
     let (id, rules_version) = (row.take()?, row.take()?);
-    let location = Location { version: row.take()?, due_at: row.take()?, has_older_nodes: row.take()? };
+    let location = Location {
+        version: row.take()?,
+        due_at: row.take()?,
+        has_older_nodes: row.take()?,
+    };
     let (has_wait_lanes, claims) = (row.take()?, row.take()?);
-    let (owner, kept_claims, state) = (row.take::<Option<_>>()?, row.take()?, read_state(row.cell()?));
-    let row = owner.map(|owner| AllowanceRow { owner, state, due_at: location.due_at, claims: kept_claims });
-    Ok((id, rules_version, location, StoredAllowance { is_locked: false, claims, has_wait_lanes, row }))
+    let (owner, kept_claims, state) = (
+        row.take::<Option<_>>()?,
+        row.take()?,
+        read_state(row.cell()?),
+    );
+    let row = owner.map(|owner| AllowanceRow {
+        owner,
+        state,
+        due_at: location.due_at,
+        claims: kept_claims,
+    });
+    Ok((
+        id,
+        rules_version,
+        location,
+        StoredAllowance {
+            is_locked: false,
+            claims,
+            has_wait_lanes,
+            row,
+        },
+    ))
 }

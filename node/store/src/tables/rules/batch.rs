@@ -33,19 +33,35 @@ pub struct Loader<'a> {
 }
 
 impl Loader<'_> {
-    pub async fn load(&mut self, sql: &Sql<'_>, admission: &mut Admission<'_>) -> Result<(), Failure> {
+    pub async fn load(
+        &mut self,
+        sql: &Sql<'_>,
+        admission: &mut Admission<'_>,
+    ) -> Result<(), Failure> {
         while admission.has_wanted() {
-            let Wanted { allowances: mut wanted, claims } = admission.take_wanted();
-            wanted.values_mut().for_each(|one| one.needs_lock |= self.cache.holds_jobs(one.id));
-            let busy = self.lock(sql, wanted.values().filter(|one| one.needs_lock).collect()).await?;
+            let Wanted {
+                allowances: mut wanted,
+                claims,
+            } = admission.take_wanted();
+            wanted
+                .values_mut()
+                .for_each(|one| one.needs_lock |= self.cache.holds_jobs(one.id));
+            let busy = self
+                .lock(sql, wanted.values().filter(|one| one.needs_lock).collect())
+                .await?;
             wanted.retain(|id, _| !busy.contains(id));
             let reading = self.allowances.read(sql, wanted.keys().copied().collect());
             let (allowances, claims) = try_join(reading, claims_of(sql, claims)).await?;
             admission.add_claims(claims);
             for (id, stored) in allowances {
-                let Some(wanted) = wanted.remove(&id) else { continue };
+                let Some(wanted) = wanted.remove(&id) else {
+                    continue;
+                };
                 let holds_jobs = admission.add(wanted, stored);
-                self.cache.set_holds_jobs(id, holds_jobs && matches!(wanted.bound, Some(Bound::Use(_))));
+                self.cache.set_holds_jobs(
+                    id,
+                    holds_jobs && matches!(wanted.bound, Some(Bound::Use(_))),
+                );
             }
         }
         Ok(())
@@ -58,32 +74,54 @@ impl Loader<'_> {
         sql: &Sql<'_>,
         wanted: Vec<&WantedAllowance>,
     ) -> Result<HashSet<AllowanceId>, Failure> {
-        let (mut needed, optional): (Vec<_>, Vec<_>) = wanted.into_iter().partition(|one| !one.is_optional);
-        let keys = |all: Vec<&WantedAllowance>| all.into_iter().map(|one| (one.id, one.owner)).collect();
+        let (mut needed, optional): (Vec<_>, Vec<_>) =
+            wanted.into_iter().partition(|one| !one.is_optional);
+        let keys =
+            |all: Vec<&WantedAllowance>| all.into_iter().map(|one| (one.id, one.owner)).collect();
         if self.allowances.has_locks() {
             self.allowances.lock(sql, keys(needed)).await?;
             return self.allowances.try_lock(sql, keys(optional)).await;
         }
         let stalled = match self.locks {
             Locks::Wait => HashSet::new(),
-            Locks::Skip => SHARED_ROWS.stalled(sql, optional.iter().map(|one| one.id).collect()).await?,
+            Locks::Skip => {
+                SHARED_ROWS
+                    .stalled(sql, optional.iter().map(|one| one.id).collect())
+                    .await?
+            }
         };
-        needed.extend(optional.into_iter().filter(|one| !stalled.contains(&one.id)));
-        self.allowances.lock(sql, keys(needed)).await.map(|()| stalled)
+        needed.extend(
+            optional
+                .into_iter()
+                .filter(|one| !stalled.contains(&one.id)),
+        );
+        self.allowances
+            .lock(sql, keys(needed))
+            .await
+            .map(|()| stalled)
     }
 }
 
-async fn claims_of(sql: &Sql<'_>, tasks: BTreeSet<TaskId>) -> Result<Vec<(AllowanceId, TaskId)>, Failure> {
+async fn claims_of(
+    sql: &Sql<'_>,
+    tasks: BTreeSet<TaskId>,
+) -> Result<Vec<(AllowanceId, TaskId)>, Failure> {
     if tasks.is_empty() {
         return Ok(Vec::new());
     }
     let query = "SELECT allowance, task FROM rule_claims WHERE task = ANY(?1) AND task IS NOT NULL";
-    sql.many(query, &[Value::ids(tasks)], |row| Ok((row.take()?, row.take()?))).await
+    sql.many(query, &[Value::ids(tasks)], |row| {
+        Ok((row.take()?, row.take()?))
+    })
+    .await
 }
 
 pub async fn due(sql: &Sql<'_>, now: Timestamp) -> Result<Vec<(AllowanceId, UserId)>, Failure> {
     let query = "SELECT id, owner FROM allowances WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2";
-    sql.many(query, &values![now, DUE_MAX], |row| Ok((row.take()?, row.take()?))).await
+    sql.many(query, &values![now, DUE_MAX], |row| {
+        Ok((row.take()?, row.take()?))
+    })
+    .await
 }
 
 async fn wait_lanes(sql: &Sql<'_>, allowance: AllowanceId) -> Result<Vec<WaitLane>, Failure> {
@@ -101,7 +139,8 @@ async fn wait_lanes(sql: &Sql<'_>, allowance: AllowanceId) -> Result<Vec<WaitLan
             admitted: row.take()?,
         })
     };
-    sql.many(query, &values![allowance, WAIT_LANES_MAX], read).await
+    sql.many(query, &values![allowance, WAIT_LANES_MAX], read)
+        .await
 }
 
 /// Has the assigner admit jobs from the wait lanes of the allowances that have room.
@@ -124,7 +163,9 @@ pub async fn serve_wait_lanes(
         reads.push(locks::front_of_wait_lane(sql, row.lane, *limit));
     }
     let fronts = sql.pipelined(reads).await?;
-    fronts.iter().for_each(|rows| assigner.want_allowances_for_rows(rows));
+    fronts
+        .iter()
+        .for_each(|rows| assigner.want_allowances_for_rows(rows));
     loader.load(sql, &mut assigner.admission).await?;
     for ((lane, limit), rows) in chosen.into_iter().zip(fronts) {
         assigner.serve_wait_lane(lane, limit, rows);
@@ -132,36 +173,59 @@ pub async fn serve_wait_lanes(
     Ok(())
 }
 
-async fn front(sql: &Sql<'_>, (allowance, party): (AllowanceId, Option<[u8; 16]>)) -> Result<i64, Failure> {
+async fn front(
+    sql: &Sql<'_>,
+    (allowance, party): (AllowanceId, Option<[u8; 16]>),
+) -> Result<i64, Failure> {
     // An older node leaves the position at 0.
     let query = "SELECT greatest(coalesce((SELECT min(position) FROM wait_lanes WHERE allowance = ?1 AND position > 0), 0),
         coalesce((SELECT max(position) FROM wait_lanes WHERE allowance = ?1 AND party = ?2 AND party IS NOT NULL), 0))";
-    sql.one(query, &values![allowance, party], |row| row.take()).await
+    sql.one(query, &values![allowance, party], |row| row.take())
+        .await
 }
 
 /// Gives the wait lanes that are new or were served their next positions.
 async fn position_lanes(sql: &Sql<'_>, changes: &mut RuleChanges) -> Result<(), Failure> {
-    let lanes = changes.served_lanes.values().chain(changes.filled_lanes.values());
+    let lanes = changes
+        .served_lanes
+        .values()
+        .chain(changes.filled_lanes.values());
     let groups: BTreeSet<_> = lanes.map(|lane| (lane.allowance, lane.party)).collect();
     let mut reads = Vec::new();
     for group in &groups {
         reads.push(front(sql, *group));
     }
     let positions = sql.pipelined(reads).await?;
-    let lanes = changes.served_lanes.values_mut().chain(changes.filled_lanes.values_mut());
+    let lanes = changes
+        .served_lanes
+        .values_mut()
+        .chain(changes.filled_lanes.values_mut());
     wait_lane::move_back(lanes, groups.into_iter().zip(positions).collect());
     Ok(())
 }
 
 /// It follows the jobs' own rows, which show whether a wait lane is empty.
-pub async fn write(sql: &Sql<'_>, changes: &mut RuleChanges, allowances: &Allowances) -> Result<(), Failure> {
+pub async fn write(
+    sql: &Sql<'_>,
+    changes: &mut RuleChanges,
+    allowances: &Allowances,
+) -> Result<(), Failure> {
     position_lanes(sql, changes).await?;
     let mut writes = Writes::default();
-    let claims = changes.new_claims.iter().flat_map(|(task, ids)| ids.iter().map(move |id| (*id, *task)));
-    writes.add(INSERT_CLAIM, claims.map(|(id, task)| Vec::from(values![id, task])));
+    let claims = changes
+        .new_claims
+        .iter()
+        .flat_map(|(task, ids)| ids.iter().map(move |id| (*id, *task)));
+    writes.add(
+        INSERT_CLAIM,
+        claims.map(|(id, task)| Vec::from(values![id, task])),
+    );
     writes.add(
         "DELETE FROM rule_claims WHERE task IN (?1)",
-        changes.ended_claims.iter().map(|task| Vec::from(values![*task])),
+        changes
+            .ended_claims
+            .iter()
+            .map(|task| Vec::from(values![*task])),
     );
     allowances.write(&changes.allowances, &mut writes);
     writes.add(
@@ -181,7 +245,8 @@ pub async fn write(sql: &Sql<'_>, changes: &mut RuleChanges, allowances: &Allowa
     if !changes.served_lanes.is_empty() {
         let delete = "DELETE FROM wait_lanes WHERE lane = ANY(?1)
             AND (SELECT min(turn) FROM work WHERE work.lane = wait_lanes.lane AND turn IS NOT NULL) IS NULL";
-        sql.defer(delete, &[Value::ids(changes.served_lanes.keys().copied())]).await?;
+        sql.defer(delete, &[Value::ids(changes.served_lanes.keys().copied())])
+            .await?;
     }
     Ok(())
 }

@@ -32,7 +32,9 @@ use super::tasks::rules_version::VERSION;
 use crate::damage::Damage;
 use crate::sql::pages::counting;
 use crate::sql::row::Cell;
-use crate::sql::{Failure, Output, Row, Sql, Statements, Transaction, Typed, Value, transaction, values};
+use crate::sql::{
+    Failure, Output, Row, Sql, Statements, Transaction, Typed, Value, transaction, values,
+};
 use crate::tables::webhooks;
 use crate::{Database, SqlStore};
 
@@ -53,7 +55,11 @@ pub struct RuleCache {
 
 impl Default for RuleCache {
     fn default() -> Self {
-        Self { rules: Mutex::default(), has_webhooks: false.into(), holding: Cache::new(HOLDING_MAX) }
+        Self {
+            rules: Mutex::default(),
+            has_webhooks: false.into(),
+            holding: Cache::new(HOLDING_MAX),
+        }
     }
 }
 
@@ -81,18 +87,28 @@ impl RuleCache {
     /// Reads what has changed. The rules then stay as they are until the transaction ends.
     pub async fn refresh(&self, sql: &Sql<'_>) -> Result<Arc<Rulebook>, Failure> {
         let query = format!("SELECT {VERSION}, EXISTS ({})", webhooks::ANY);
-        let (version, has_webhooks) = sql.one(&query, &[], |row| Ok((row.take()?, row.take()?))).await?;
+        let (version, has_webhooks) = sql
+            .one(&query, &[], |row| Ok((row.take()?, row.take()?)))
+            .await?;
         self.has_webhooks.store(has_webhooks, Ordering::Relaxed);
         if version == self.get().version {
             return Ok(self.get());
         }
         // The version falls when an owner is erased, or a standby takes over that lacks a change.
-        let mut rules = Some(self.get()).filter(|known| known.version <= version).unwrap_or_default();
+        let mut rules = Some(self.get())
+            .filter(|known| known.version <= version)
+            .unwrap_or_default();
         let changed = "SELECT owner, document FROM rule_sets WHERE version > ?1";
-        let changed = sql.many(changed, &values![rules.version], read_owned_set).await?;
+        let changed = sql
+            .many(changed, &values![rules.version], read_owned_set)
+            .await?;
         let book = Arc::make_mut(&mut rules);
         book.version = version;
-        book.sets.extend(changed.into_iter().map(|(owner, set)| (owner, Arc::new(set))));
+        book.sets.extend(
+            changed
+                .into_iter()
+                .map(|(owner, set)| (owner, Arc::new(set))),
+        );
         book.sets.retain(|_, set| !set.is_empty());
         *self.rules.lock() = rules.clone();
         Ok(rules)
@@ -113,7 +129,11 @@ pub fn read_owned_set(row: &mut Row<'_>) -> Result<(UserId, RuleSet), Failure> {
 
 async fn set_of(sql: &Sql<'_>, owner: UserId) -> Result<RuleSet, Failure> {
     let query = "SELECT owner, document FROM rule_sets WHERE owner = ?1";
-    Ok(sql.optional(query, &values![owner], read_owned_set).await?.map(|(_, set)| set).unwrap_or_default())
+    Ok(sql
+        .optional(query, &values![owner], read_owned_set)
+        .await?
+        .map(|(_, set)| set)
+        .unwrap_or_default())
 }
 
 async fn change(
@@ -123,7 +143,8 @@ async fn change(
     rule: Option<&Rule>,
     now: Timestamp,
 ) -> Result<(), Failure> {
-    sql.lock("LOCK TABLE rule_sets IN EXCLUSIVE MODE", &[]).await?;
+    sql.lock("LOCK TABLE rule_sets IN EXCLUSIVE MODE", &[])
+        .await?;
     let mut set = set_of(sql, owner).await?;
     let before = set.remove(name);
     set.extend(rule.map(|rule| (name.to_owned(), rule.clone())));
@@ -135,22 +156,36 @@ async fn change(
     let upsert = "INSERT INTO rule_sets (owner, version, document)
         VALUES (?1, greatest((SELECT coalesce(max(version), 0) + 1 FROM rule_sets), ?2), ?3)
         ON CONFLICT (owner) DO UPDATE SET version = excluded.version, document = excluded.document";
-    sql.defer(upsert, &values![owner, now.unix_ms() * 1_000, document]).await?;
+    sql.defer(upsert, &values![owner, now.unix_ms() * 1_000, document])
+        .await?;
     if let Some(deleted) = before.as_ref().filter(|_| rule.is_none()) {
         for meter in deleted.meters().into_iter().chain([RUNNING]) {
             let [first, last] = AllowanceIds::of(owner, name, deleted, meter).range();
             for table in ["allowances", "allowance_versions"] {
-                sql.defer(&format!("DELETE FROM {table} WHERE id BETWEEN ?1 AND ?2"), &values![first, last])
-                    .await?;
+                sql.defer(
+                    &format!("DELETE FROM {table} WHERE id BETWEEN ?1 AND ?2"),
+                    &values![first, last],
+                )
+                .await?;
             }
         }
     }
-    let counted = |rule: &Rule| rule.limits_running().then(|| (rule.wanted.clone(), rule.per.clone()));
+    let counted = |rule: &Rule| {
+        rule.limits_running()
+            .then(|| (rule.wanted.clone(), rule.per.clone()))
+    };
     if before.as_ref().and_then(counted) != rule.and_then(counted) {
         Box::pin(recount_claims(sql, owner, name, before.as_ref(), rule, now)).await?;
     }
     Box::pin(open::recount(sql, owner, name, before.as_ref(), rule)).await?;
-    if sql.execute("UPDATE wait_lanes SET allowance = ?1 WHERE owner = ?1", &values![owner]).await? > 0 {
+    if sql
+        .execute(
+            "UPDATE wait_lanes SET allowance = ?1 WHERE owner = ?1",
+            &values![owner],
+        )
+        .await?
+        > 0
+    {
         let state = Json::of(&AllowanceState::default());
         let make_due = "INSERT INTO allowances (id, owner, due_at, state) VALUES (?1, ?1, ?2, ?3)
             ON CONFLICT (id) DO UPDATE SET due_at = excluded.due_at";
@@ -168,11 +203,23 @@ async fn recount_claims(
     now: Timestamp,
 ) -> Result<(), Failure> {
     for counted in before.into_iter().chain(rule) {
-        let range = AllowanceIds::of(owner, name, counted, RUNNING).range().map(Value::from);
-        sql.defer("DELETE FROM rule_claims WHERE allowance BETWEEN ?1 AND ?2", &range).await?;
-        sql.defer("UPDATE allowance_versions SET claims = NULL WHERE id BETWEEN ?1 AND ?2", &range).await?;
+        let range = AllowanceIds::of(owner, name, counted, RUNNING)
+            .range()
+            .map(Value::from);
+        sql.defer(
+            "DELETE FROM rule_claims WHERE allowance BETWEEN ?1 AND ?2",
+            &range,
+        )
+        .await?;
+        sql.defer(
+            "UPDATE allowance_versions SET claims = NULL WHERE id BETWEEN ?1 AND ?2",
+            &range,
+        )
+        .await?;
     }
-    let Some(rule) = rule.filter(|rule| rule.limits_running()) else { return Ok(()) };
+    let Some(rule) = rule.filter(|rule| rule.limits_running()) else {
+        return Ok(());
+    };
     let claimed = format!(
         "SELECT {} FROM tasks WHERE id = ANY(ARRAY(SELECT id FROM work WHERE owner = ?1 AND phase = 'claimed'))",
         *WITHOUT_INPUT
@@ -204,16 +251,30 @@ pub async fn view(
             (SELECT {} FROM allowances a WHERE id = ?1)",
         allowances::STATE
     );
-    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, allowances::read_state(row.cell()?)));
+    let read = |row: &mut Row<'_>| {
+        Ok((
+            row.take()?,
+            row.take()?,
+            allowances::read_state(row.cell()?),
+        ))
+    };
     let range_of = |meter: &str| {
         let ids = AllowanceIds::of(owner, &name, &rule, meter);
-        if is_single { [ids.for_value(value); 2] } else { ids.range() }
+        if is_single {
+            [ids.for_value(value); 2]
+        } else {
+            ids.range()
+        }
     };
     let mut in_use = RuleUse::default();
     if rule.limits_open() {
         in_use.open = Some(open::count(sql, range_of(OPEN)).await?);
     }
-    for meter in rule.meters().into_iter().chain(rule.limits_running().then_some(RUNNING)) {
+    for meter in rule
+        .meters()
+        .into_iter()
+        .chain(rule.limits_running().then_some(RUNNING))
+    {
         let [first, last] = range_of(meter);
         let (running, held, state): (u64, u64, AllowanceState) =
             sql.one(&query, &values![first, last], read).await?;
@@ -221,26 +282,49 @@ pub async fn view(
         if meter == RUNNING {
             in_use.running = Some(running);
         } else if let Some(period) = rule.period(now).filter(|_| is_single) {
-            in_use.used.get_or_insert_default().add(meter.to_owned(), state.window.total(period, now));
+            in_use
+                .used
+                .get_or_insert_default()
+                .add(meter.to_owned(), state.window.total(period, now));
         }
     }
-    Ok(RuleView { name, owner_id: owner, warnings: rule.warnings(), rule, in_use })
+    Ok(RuleView {
+        name,
+        owner_id: owner,
+        warnings: rule.warnings(),
+        rule,
+        in_use,
+    })
 }
 
 impl SqlStore {
     /// Like `write`, for a transaction that creates `task` outside a batch. It enforces the limits on open tasks.
-    pub(crate) fn write_submission<T>(&self, task: Arc<Task>, create: Transaction<T>) -> Typed<'_, T> {
+    pub(crate) fn write_submission<T>(
+        &self,
+        task: Arc<Task>,
+        create: Transaction<T>,
+    ) -> Typed<'_, T> {
         if counting_owner(&task).is_none() {
             return self.write(create);
         }
-        Typed::new(Box::pin(self.write_within_limits(task, Arc::new(create.statements))))
+        Typed::new(Box::pin(
+            self.write_within_limits(task, Arc::new(create.statements)),
+        ))
     }
 
-    async fn write_within_limits(&self, task: Arc<Task>, create: Arc<Statements>) -> StoreResult<Output> {
+    async fn write_within_limits(
+        &self,
+        task: Arc<Task>,
+        create: Arc<Statements>,
+    ) -> StoreResult<Output> {
         let attempt = |has_stale_rules: bool| -> Transaction<Output> {
             let (task, create, cache) = (task.clone(), create.clone(), self.rules.clone());
             transaction!(|sql| {
-                let rules = if has_stale_rules { Box::pin(cache.refresh(sql)).await? } else { cache.get() };
+                let rules = if has_stale_rules {
+                    Box::pin(cache.refresh(sql)).await?
+                } else {
+                    cache.get()
+                };
                 Box::pin(open::create_within_limits(sql, &rules, &task, &create)).await
             })
         };
@@ -254,7 +338,8 @@ impl SqlStore {
 #[async_trait]
 impl RuleStore for SqlStore {
     async fn rules(&self, owner: UserId) -> StoreResult<RuleSet> {
-        self.read(transaction!(|sql| set_of(sql, owner).await)).await
+        self.read(transaction!(|sql| set_of(sql, owner).await))
+            .await
     }
 
     async fn change_rule(
@@ -268,12 +353,19 @@ impl RuleStore for SqlStore {
             let (name, rule) = (name.clone(), rule.clone());
             transaction!(|sql| change(sql, owner, &name, rule.as_ref(), now).await)
         };
-        let Database::Postgres(database) = &self.database else { return self.write(run()).await };
+        let Database::Postgres(database) = &self.database else {
+            return self.write(run()).await;
+        };
         // All batches queue behind a change that waits for its lock, so it gives up before they would.
         let lock_wait = database.contention.lock_wait / 2;
         let statements = |_| run().statements;
-        Typed::new(Box::pin(database.contention.write_in_turns(&database.pool, lock_wait, now, &statements)))
-            .await
+        Typed::new(Box::pin(database.contention.write_in_turns(
+            &database.pool,
+            lock_wait,
+            now,
+            &statements,
+        )))
+        .await
     }
 
     async fn rule_view(
@@ -283,6 +375,14 @@ impl RuleStore for SqlStore {
         value: Option<String>,
         now: Timestamp,
     ) -> StoreResult<RuleView> {
-        self.read(transaction!(|sql| view(sql, owner, rule.clone(), value.as_deref(), now).await)).await
+        self.read(transaction!(|sql| view(
+            sql,
+            owner,
+            rule.clone(),
+            value.as_deref(),
+            now
+        )
+        .await))
+            .await
     }
 }

@@ -49,12 +49,18 @@ pub async fn lock(
     wanted.sort_unstable();
     wanted.dedup();
     let ids = wanted.iter().map(|(id, _)| *id).collect();
-    Allowances::new(rules.version, now).lock(sql, wanted).await?;
+    Allowances::new(rules.version, now)
+        .lock(sql, wanted)
+        .await?;
     Ok(ids)
 }
 
 /// Counts the tasks of locked allowances. Fails with `Conflict` if the rules have changed.
-pub async fn read(sql: &Sql<'_>, rules: &Rulebook, locked: Vec<AllowanceId>) -> Result<OpenCounts, Failure> {
+pub async fn read(
+    sql: &Sql<'_>,
+    rules: &Rulebook,
+    locked: Vec<AllowanceId>,
+) -> Result<OpenCounts, Failure> {
     if locked.is_empty() {
         return Ok(OpenCounts::default());
     }
@@ -74,7 +80,9 @@ pub async fn read(sql: &Sql<'_>, rules: &Rulebook, locked: Vec<AllowanceId>) -> 
 
 fn rows_of(rules: &Rulebook, task: &Task) -> Vec<Vec<Value<'static>>> {
     let limits = limits_of(rules, task).filter(|_| !task.status.is_final());
-    limits.map(|limit| Vec::from(values![limit.allowance, task.id])).collect()
+    limits
+        .map(|limit| Vec::from(values![limit.allowance, task.id]))
+        .collect()
 }
 
 /// Counts the new tasks among a batch's jobs.
@@ -97,17 +105,31 @@ pub async fn create_within_limits(
     create: &Statements,
 ) -> Result<Output, Failure> {
     if sql.dialect() == Dialect::Postgres {
-        sql.defer(&format!("SELECT muster_require({VERSION} = ?1)"), &values![rules.version]).await?;
+        sql.defer(
+            &format!("SELECT muster_require({VERSION} = ?1)"),
+            &values![rules.version],
+        )
+        .await?;
     } else {
-        check_version(sql.one(&format!("SELECT {VERSION}"), &[], |row| row.take()).await?, rules.version)?;
+        check_version(
+            sql.one(&format!("SELECT {VERSION}"), &[], |row| row.take())
+                .await?,
+            rules.version,
+        )?;
     }
     let locked = lock(sql, rules, allowances_of(rules, task), task.created_at).await?;
     // The check comes last, because a repeated request creates nothing and must not be rejected.
     let output = create.run(sql).await?;
     let rows = rows_of(rules, task);
-    if !rows.is_empty() && sql.exists("SELECT 1 FROM tasks WHERE id = ?1", &values![task.id]).await? {
+    if !rows.is_empty()
+        && sql
+            .exists("SELECT 1 FROM tasks WHERE id = ?1", &values![task.id])
+            .await?
+    {
         let counts = read(sql, rules, locked).await?;
-        counts.check(rules, task, &[]).map_err(|refusal| StoreError::Refused(Box::new(refusal)))?;
+        counts
+            .check(rules, task, &[])
+            .map_err(|refusal| StoreError::Refused(Box::new(refusal)))?;
         sql.defer_each(INSERT, &rows).await?;
     }
     Ok(output)
@@ -120,8 +142,9 @@ fn candidates(owner: UserId, rule: &Rule) -> (String, Vec<Value<'static>>) {
         values.push(value);
         format!("?{}", values.len())
     };
-    let mut conditions =
-        vec!["client_owner = ?1 AND status IN ('pending', 'in_progress') AND parent IS NULL".to_owned()];
+    let mut conditions = vec![
+        "client_owner = ?1 AND status IN ('pending', 'in_progress') AND parent IS NULL".to_owned(),
+    ];
     // SQLite ignores the case of ASCII letters only, so it could miss other spellings of a capability.
     let tags = rule
         .wanted
@@ -129,7 +152,14 @@ fn candidates(owner: UserId, rule: &Rule) -> (String, Vec<Value<'static>>) {
         .flat_map(Tags::iter)
         .filter(|(name, value)| *name != CAPABILITY || value.is_ascii());
     conditions.extend(tags.map(|(name, value)| has_tag("tasks", name, value, &mut bind)));
-    (format!("SELECT {} FROM tasks WHERE {} LIMIT ?2", *WITHOUT_INPUT, conditions.join(" AND ")), values)
+    (
+        format!(
+            "SELECT {} FROM tasks WHERE {} LIMIT ?2",
+            *WITHOUT_INPUT,
+            conditions.join(" AND ")
+        ),
+        values,
+    )
 }
 
 /// Rewrites a rule's rows if a change makes it count other tasks. The caller has locked all rules.
@@ -141,12 +171,21 @@ pub async fn recount(
     after: Option<&Rule>,
 ) -> Result<(), Failure> {
     let [before, after] = [before, after].map(|rule| rule.filter(|rule| rule.limits_open()));
-    if before.zip(after).is_some_and(|(old, new)| old.wanted == new.wanted && old.per == new.per) {
+    if before
+        .zip(after)
+        .is_some_and(|(old, new)| old.wanted == new.wanted && old.per == new.per)
+    {
         return Ok(());
     }
     for rule in before.into_iter().chain(after) {
-        let range = AllowanceIds::of(owner, name, rule, OPEN).range().map(Value::from);
-        sql.defer("DELETE FROM rule_open_tasks WHERE allowance BETWEEN ?1 AND ?2", &range).await?;
+        let range = AllowanceIds::of(owner, name, rule, OPEN)
+            .range()
+            .map(Value::from);
+        sql.defer(
+            "DELETE FROM rule_open_tasks WHERE allowance BETWEEN ?1 AND ?2",
+            &range,
+        )
+        .await?;
     }
     let Some(rule) = after else { return Ok(()) };
     let (query, values) = candidates(owner, rule);
@@ -156,11 +195,19 @@ pub async fn recount(
             "this limit cannot be added while more than {RECOUNTED_MAX} open tasks match the rule. Narrow \
              the rule's `match` filter, or cancel some of the tasks"
         );
-        return Err(
-            StoreError::Refused(Box::new(Refusal::field(ErrorCode::LimitReached, "open", message))).into()
-        );
+        return Err(StoreError::Refused(Box::new(Refusal::field(
+            ErrorCode::LimitReached,
+            "open",
+            message,
+        )))
+        .into());
     }
-    let row = |task: &Task| Some(Vec::from(values![OpenLimit::of(name, rule, task)?.allowance, task.id]));
+    let row = |task: &Task| {
+        Some(Vec::from(values![
+            OpenLimit::of(name, rule, task)?.allowance,
+            task.id
+        ]))
+    };
     let rows: Vec<_> = tasks.iter().filter_map(row).collect();
     sql.defer_each(INSERT, &rows).await
 }

@@ -26,13 +26,14 @@ use crate::sql::{Failure, Row, Sql, Value, transaction, values};
 use crate::tables::tasks::retries;
 
 /// What [`read`] reads.
-pub const COLUMNS: &str =
-    "id, client, external_client, name, definition, next_at, is_paused, runs, last_task, version, updated_at";
+pub const COLUMNS: &str = "id, client, external_client, name, definition, next_at, is_paused, runs, last_task, version, updated_at";
 
 /// What [`read_stored`] reads.
 static WITH_OPEN_TASK: LazyLock<String> = LazyLock::new(|| {
     let last_run = retries::current_query("schedules.last_task");
-    format!("{COLUMNS}, (SELECT t.id FROM tasks t WHERE t.id = ({last_run}) AND t.ended_at IS NULL)")
+    format!(
+        "{COLUMNS}, (SELECT t.id FROM tasks t WHERE t.id = ({last_run}) AND t.ended_at IS NULL)"
+    )
 });
 
 /// Takes [`state`].
@@ -44,14 +45,19 @@ pub fn read(row: &mut Row<'_>) -> Result<Schedule, Failure> {
     let report = |_: &serde_json::Error| Damage::somewhere_in("schedules").report();
     Ok(Schedule {
         id: row.take()?,
-        owner: ConversationOwner { client: row.take()?, external_client: row.take()? },
+        owner: ConversationOwner {
+            client: row.take()?,
+            external_client: row.take()?,
+        },
         name: row.take()?,
         definition: serde_json::from_slice(row.cell()?.bytes())
             .inspect_err(report)
             .unwrap_or_else(|_| Definition::damaged()),
         next: row.take()?,
         is_paused: row.take()?,
-        runs: serde_json::from_slice(row.cell()?.bytes()).inspect_err(report).unwrap_or_default(),
+        runs: serde_json::from_slice(row.cell()?.bytes())
+            .inspect_err(report)
+            .unwrap_or_default(),
         last_task: row.take()?,
         version: row.take()?,
         updated_at: row.take()?,
@@ -59,7 +65,10 @@ pub fn read(row: &mut Row<'_>) -> Result<Schedule, Failure> {
 }
 
 fn read_stored(row: &mut Row<'_>) -> Result<StoredSchedule, Failure> {
-    Ok(StoredSchedule { schedule: read(row)?, open_task: row.take()? })
+    Ok(StoredSchedule {
+        schedule: read(row)?,
+        open_task: row.take()?,
+    })
 }
 
 /// The id and the columns that change, with the next version.
@@ -77,22 +86,42 @@ fn state(schedule: &Schedule) -> Vec<Value<'_>> {
 }
 
 async fn lock(sql: &Sql<'_>, id: ScheduleId) -> Result<Option<Schedule>, Failure> {
-    sql.optional(&format!("SELECT {COLUMNS} FROM schedules WHERE id = ?1 FOR UPDATE"), &values![id], read)
-        .await
+    sql.optional(
+        &format!("SELECT {COLUMNS} FROM schedules WHERE id = ?1 FOR UPDATE"),
+        &values![id],
+        read,
+    )
+    .await
 }
 
 /// The versions of those schedules that no other transaction has locked.
-pub async fn try_lock(sql: &Sql<'_>, ids: Vec<ScheduleId>) -> Result<HashMap<ScheduleId, i64>, Failure> {
+pub async fn try_lock(
+    sql: &Sql<'_>,
+    ids: Vec<ScheduleId>,
+) -> Result<HashMap<ScheduleId, i64>, Failure> {
     let query = "SELECT id, version FROM schedules WHERE id = ANY(?1) FOR UPDATE SKIP LOCKED";
-    let versions = sql.many(query, &[Value::ids(ids)], |row| Ok((row.take()?, row.take()?))).await?;
+    let versions = sql
+        .many(query, &[Value::ids(ids)], |row| {
+            Ok((row.take()?, row.take()?))
+        })
+        .await?;
     Ok(versions.into_iter().collect())
 }
 
 /// Writes locked schedules after their firing, and deletes those that have expired.
-pub async fn save_fired(sql: &Sql<'_>, schedules: &[Schedule], now: Timestamp) -> Result<(), Failure> {
-    let (mut expired, kept): (Vec<_>, Vec<_>) =
-        schedules.iter().partition(|schedule| schedule.has_expired(now));
-    sql.each(UPDATE_STATE, &kept.into_iter().map(state).collect::<Vec<_>>()).await?;
+pub async fn save_fired(
+    sql: &Sql<'_>,
+    schedules: &[Schedule],
+    now: Timestamp,
+) -> Result<(), Failure> {
+    let (mut expired, kept): (Vec<_>, Vec<_>) = schedules
+        .iter()
+        .partition(|schedule| schedule.has_expired(now));
+    sql.each(
+        UPDATE_STATE,
+        &kept.into_iter().map(state).collect::<Vec<_>>(),
+    )
+    .await?;
     // Each deletion locks its client's count.
     expired.sort_by_key(|schedule| schedule.owner.client);
     for schedule in expired {
@@ -106,7 +135,12 @@ async fn insert(sql: &Sql<'_>, schedule: &Schedule) -> Result<bool, Failure> {
         "INSERT INTO schedules (id, next_at, is_paused, runs, last_task, due_at, updated_at, version,
             owner, client, external_client, name, conversation, definition)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14) ON CONFLICT DO NOTHING";
-    let Schedule { owner, name, definition, .. } = schedule;
+    let Schedule {
+        owner,
+        name,
+        definition,
+        ..
+    } = schedule;
     let mut row = state(schedule);
     row.extend(values![
         owner.id(),
@@ -120,19 +154,36 @@ async fn insert(sql: &Sql<'_>, schedule: &Schedule) -> Result<bool, Failure> {
 }
 
 /// The limit that a schedule exceeds which was just inserted. That has locked its client's count.
-async fn exceeded_limit(sql: &Sql<'_>, declaration: &Declaration) -> Result<Option<Limit>, Failure> {
-    let Declaration { schedule: Schedule { owner, .. }, per_agent, per_end_user, .. } = declaration;
-    if row_counts::of(sql, row_counts::SCHEDULES, owner.client.as_bytes()).await? > per_agent.value {
+async fn exceeded_limit(
+    sql: &Sql<'_>,
+    declaration: &Declaration,
+) -> Result<Option<Limit>, Failure> {
+    let Declaration {
+        schedule: Schedule { owner, .. },
+        per_agent,
+        per_end_user,
+        ..
+    } = declaration;
+    if row_counts::of(sql, row_counts::SCHEDULES, owner.client.as_bytes()).await? > per_agent.value
+    {
         return Ok(Some(*per_agent));
     }
     if owner.external_client.is_none() {
         return Ok(None);
     }
-    let count = sql.count("SELECT count(*) FROM schedules WHERE owner = ?1", &values![owner.id()]).await?;
+    let count = sql
+        .count(
+            "SELECT count(*) FROM schedules WHERE owner = ?1",
+            &values![owner.id()],
+        )
+        .await?;
     Ok(Some(*per_end_user).filter(|limit| count > limit.value as u64))
 }
 
-async fn declare(sql: &Sql<'_>, declaration: &Declaration) -> Result<Result<Schedule, Refusal>, Failure> {
+async fn declare(
+    sql: &Sql<'_>,
+    declaration: &Declaration,
+) -> Result<Result<Schedule, Refusal>, Failure> {
     let declared = &declaration.schedule;
     let schedule = if insert(sql, declared).await? {
         if let Some(limit) = exceeded_limit(sql, declaration).await? {
@@ -144,8 +195,15 @@ async fn declare(sql: &Sql<'_>, declaration: &Declaration) -> Result<Result<Sche
         let mut stored = lock(sql, declared.id).await?.ok_or(StoreError::Conflict)?;
         if stored.redeclare(declared) {
             let update = "UPDATE schedules SET conversation = ?2, definition = ?3 WHERE id = ?1";
-            sql.execute(update, &values![stored.id, stored.conversation(), Json::of(&stored.definition)])
-                .await?;
+            sql.execute(
+                update,
+                &values![
+                    stored.id,
+                    stored.conversation(),
+                    Json::of(&stored.definition)
+                ],
+            )
+            .await?;
             sql.execute(UPDATE_STATE, &state(&stored)).await?;
         }
         stored
@@ -159,7 +217,12 @@ async fn declare(sql: &Sql<'_>, declaration: &Declaration) -> Result<Result<Sche
     Ok(Ok(schedule))
 }
 
-async fn pause(sql: &Sql<'_>, id: ScheduleId, is_paused: bool, now: Timestamp) -> Result<Schedule, Failure> {
+async fn pause(
+    sql: &Sql<'_>,
+    id: ScheduleId,
+    is_paused: bool,
+    now: Timestamp,
+) -> Result<Schedule, Failure> {
     let mut schedule = lock(sql, id).await?.ok_or(StoreError::NotFound)?;
     schedule.set_paused(is_paused, now);
     sql.execute(UPDATE_STATE, &state(&schedule)).await?;
@@ -181,12 +244,27 @@ async fn delete(sql: &Sql<'_>, selection: &ScheduleSelection) -> Result<usize, F
     Ok(deleted.len())
 }
 
-async fn list(sql: &Sql<'_>, owner: [u8; 16], request: &PageRequest) -> Result<Page<Schedule>, Failure> {
-    let query =
-        format!("SELECT {COLUMNS} FROM schedules WHERE owner = ?1 AND id < ?2 ORDER BY id DESC LIMIT ?3");
-    let items = sql.many(&query, &values![owner, before(request), page_rows(request)], read).await?;
-    let total = sql.count(&counting("schedules WHERE owner = ?1"), &values![owner]).await?;
-    Ok(page(items, request.limit, total, |schedule| *schedule.id.as_bytes()))
+async fn list(
+    sql: &Sql<'_>,
+    owner: [u8; 16],
+    request: &PageRequest,
+) -> Result<Page<Schedule>, Failure> {
+    let query = format!(
+        "SELECT {COLUMNS} FROM schedules WHERE owner = ?1 AND id < ?2 ORDER BY id DESC LIMIT ?3"
+    );
+    let items = sql
+        .many(
+            &query,
+            &values![owner, before(request), page_rows(request)],
+            read,
+        )
+        .await?;
+    let total = sql
+        .count(&counting("schedules WHERE owner = ?1"), &values![owner])
+        .await?;
+    Ok(page(items, request.limit, total, |schedule| {
+        *schedule.id.as_bytes()
+    }))
 }
 
 async fn due(
@@ -204,10 +282,15 @@ async fn due(
             *WITH_OPEN_TASK
         )
     };
-    let query = format!("{} UNION ALL {}", range("due_at = ?2 AND client > ?3"), range("due_at > ?2"));
+    let query = format!(
+        "{} UNION ALL {}",
+        range("due_at = ?2 AND client > ?3"),
+        range("due_at > ?2")
+    );
     let read = |row: &mut Row<'_>| Ok(((row.take()?, row.take()?), read_stored(row)?));
-    let mut found: Vec<(DueCursor, StoredSchedule)> =
-        sql.many(&query, &values![now, due_at, client, limit], read).await?;
+    let mut found: Vec<(DueCursor, StoredSchedule)> = sql
+        .many(&query, &values![now, due_at, client, limit], read)
+        .await?;
     found.sort_by_key(|(cursor, _)| *cursor);
     found.truncate(limit);
     Ok(found)
@@ -217,25 +300,44 @@ async fn due(
 impl ScheduleStore for SqlStore {
     async fn schedule(&self, id: ScheduleId) -> StoreResult<StoredSchedule> {
         let query = format!("SELECT {} FROM schedules WHERE id = ?1", *WITH_OPEN_TASK);
-        let found =
-            self.read(transaction!(|sql| sql.optional(&query, &values![id], read_stored).await)).await?;
+        let found = self
+            .read(transaction!(|sql| sql
+                .optional(&query, &values![id], read_stored)
+                .await))
+            .await?;
         found.ok_or(StoreError::NotFound)
     }
 
-    async fn schedules(&self, owner: ConversationOwner, page: PageRequest) -> StoreResult<Page<Schedule>> {
-        self.read(transaction!(|sql| list(sql, owner.id(), &page).await)).await
+    async fn schedules(
+        &self,
+        owner: ConversationOwner,
+        page: PageRequest,
+    ) -> StoreResult<Page<Schedule>> {
+        self.read(transaction!(|sql| list(sql, owner.id(), &page).await))
+            .await
     }
 
-    async fn declare_schedule(&self, declaration: Declaration) -> StoreResult<Result<Schedule, Refusal>> {
-        self.write(transaction!(|sql| declare(sql, &declaration).await)).await
+    async fn declare_schedule(
+        &self,
+        declaration: Declaration,
+    ) -> StoreResult<Result<Schedule, Refusal>> {
+        self.write(transaction!(|sql| declare(sql, &declaration).await))
+            .await
     }
 
-    async fn pause_schedule(&self, id: ScheduleId, is_paused: bool, now: Timestamp) -> StoreResult<Schedule> {
-        self.write(transaction!(|sql| pause(sql, id, is_paused, now).await)).await
+    async fn pause_schedule(
+        &self,
+        id: ScheduleId,
+        is_paused: bool,
+        now: Timestamp,
+    ) -> StoreResult<Schedule> {
+        self.write(transaction!(|sql| pause(sql, id, is_paused, now).await))
+            .await
     }
 
     async fn delete_schedules(&self, selection: ScheduleSelection) -> StoreResult<usize> {
-        self.write(transaction!(|sql| delete(sql, &selection).await)).await
+        self.write(transaction!(|sql| delete(sql, &selection).await))
+            .await
     }
 
     async fn due_schedules(
@@ -244,6 +346,7 @@ impl ScheduleStore for SqlStore {
         after: Option<DueCursor>,
         limit: usize,
     ) -> StoreResult<Vec<(DueCursor, StoredSchedule)>> {
-        self.read(transaction!(|sql| due(sql, now, after, limit).await)).await
+        self.read(transaction!(|sql| due(sql, now, after, limit).await))
+            .await
     }
 }

@@ -27,12 +27,17 @@ fn lengths(columns: &str) -> String {
 
 /// The bytes of these columns in all `rows`.
 fn total(columns: &str, rows: &str) -> String {
-    format!("coalesce((SELECT sum({ROW_BYTES} + {}) FROM {rows}), 0)", lengths(columns))
+    format!(
+        "coalesce((SELECT sum({ROW_BYTES} + {}) FROM {rows}), 0)",
+        lengths(columns)
+    )
 }
 
 fn task_bytes() -> String {
     let of_task = |(columns, table)| total(columns, &format!("{table} WHERE task = tasks.id"));
-    let chunks = [("body, key", "chunks"), ("content", "task_channel_chunks")].map(of_task).join(" + ");
+    let chunks = [("body, key", "chunks"), ("content", "task_channel_chunks")]
+        .map(of_task)
+        .join(" + ");
     let packed = "coalesce((SELECT packed_bytes FROM streams WHERE task = tasks.id), 0)";
     let others = [
         ("content", "notes"),
@@ -89,7 +94,10 @@ struct Measured {
 impl PageQuery {
     async fn run(&self, sql: &Sql<'_>) -> Result<Vec<Measured>, Failure> {
         sql.many(&self.text, &self.values, |row| {
-            Ok(Measured { key: row.cell()?.to_value(), number: row.take()? })
+            Ok(Measured {
+                key: row.cell()?.to_value(),
+                number: row.take()?,
+            })
         })
         .await
     }
@@ -113,16 +121,33 @@ impl Rows<'_> {
         number: &str,
         mut visit: impl FnMut(&Value<'static>, u64),
     ) -> StoreResult<()> {
-        let Self { table, by, value, key, first: mut after } = self;
-        let matches = if matches!(value, Value::Null) { "IS NULL AND ?1::uuid IS NULL" } else { "= ?1" };
+        let Self {
+            table,
+            by,
+            value,
+            key,
+            first: mut after,
+        } = self;
+        let matches = if matches!(value, Value::Null) {
+            "IS NULL AND ?1::uuid IS NULL"
+        } else {
+            "= ?1"
+        };
         let query = format!(
             "SELECT {key}, ({number})::bigint FROM {table} WHERE {by} {matches} AND {key} > ?2 ORDER BY {by}, {key} LIMIT {ROWS_MAX}"
         );
         loop {
-            let page = PageQuery { text: query.clone(), values: [value.clone(), after] };
-            let rows = store.read_scan(transaction!(|sql| page.run(sql).await)).await?;
+            let page = PageQuery {
+                text: query.clone(),
+                values: [value.clone(), after],
+            };
+            let rows = store
+                .read_scan(transaction!(|sql| page.run(sql).await))
+                .await?;
             rows.iter().for_each(|row| visit(&row.key, row.number));
-            let Some(Measured { key: last, .. }) = rows.into_iter().nth(ROWS_MAX - 1) else { return Ok(()) };
+            let Some(Measured { key: last, .. }) = rows.into_iter().nth(ROWS_MAX - 1) else {
+                return Ok(());
+            };
             after = last;
         }
     }
@@ -133,18 +158,32 @@ impl Rows<'_> {
         Ok(sum)
     }
 
-    async fn keys_where(self, store: &SqlStore, condition: &str) -> StoreResult<Vec<Value<'static>>> {
+    async fn keys_where(
+        self,
+        store: &SqlStore,
+        condition: &str,
+    ) -> StoreResult<Vec<Value<'static>>> {
         let mut keys = Vec::new();
         let number = format!("CASE WHEN {condition} THEN 1 ELSE 0 END");
-        Box::pin(self.each(store, &number, |key, holds| keys.extend((holds > 0).then(|| key.clone()))))
-            .await?;
+        Box::pin(self.each(store, &number, |key, holds| {
+            keys.extend((holds > 0).then(|| key.clone()))
+        }))
+        .await?;
         Ok(keys)
     }
 }
 
 pub async fn count(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
-    let owned = |table, by| Rows { table, by, value: owner.into(), key: "id", first: FIRST_ID };
-    let mut bytes = owned("tasks", "client_owner").sum(store, &task_bytes()).await?;
+    let owned = |table, by| Rows {
+        table,
+        by,
+        value: owner.into(),
+        key: "id",
+        first: FIRST_ID,
+    };
+    let mut bytes = owned("tasks", "client_owner")
+        .sum(store, &task_bytes())
+        .await?;
     bytes += owned("agents", "owner").sum(store, &agent_bytes()).await?;
     let has_sent =
         "coalesce((SELECT 1 FROM messages WHERE from_agent = agents.id ORDER BY from_agent, seq LIMIT 1),
@@ -162,17 +201,25 @@ pub async fn count(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
         );
         let jobs = total("message", "work WHERE work.owner = apps.id");
         let questions = total("body", "interventions WHERE app = apps.id");
-        bytes += owned("apps", "owner").sum(store, &format!("({history}) + {jobs} + {questions}")).await?;
+        bytes += owned("apps", "owner")
+            .sum(store, &format!("({history}) + {jobs} + {questions}"))
+            .await?;
     }
     Ok(bytes + Box::pin(instances(store, owner)).await?)
 }
 
 /// Other tasks for an end user are the backend's or a worker's doing. The user only adds messages and answers to those.
 fn has_message(record: &Json) -> bool {
-    record.parse().is_ok_and(|QueueRecord { links, .. }| links.has_message || links.turn_of().is_some())
+    record
+        .parse()
+        .is_ok_and(|QueueRecord { links, .. }| links.has_message || links.turn_of().is_some())
 }
 
-pub async fn of_end_user(store: &SqlStore, client: AgentId, name: &str) -> StoreResult<EndUserUsage> {
+pub async fn of_end_user(
+    store: &SqlStore,
+    client: AgentId,
+    name: &str,
+) -> StoreResult<EndUserUsage> {
     let query = format!(
         "SELECT id, ({})::bigint, CASE WHEN ended_at IS NULL THEN 1 ELSE 0 END::bigint, queue, ({} + {})::bigint FROM tasks
         WHERE external_client = ?1 AND client = ?2 AND id > ?3 ORDER BY external_client, client, id LIMIT {ROWS_MAX}",
@@ -185,14 +232,31 @@ pub async fn of_end_user(store: &SqlStore, client: AgentId, name: &str) -> Store
         file_bytes()
     );
     let owner = name.to_owned();
-    let bytes = store.read(transaction!(|sql| sql.count(&files, &values![client, &owner]).await)).await?;
-    let mut usage = EndUserUsage { bytes, open_turns: 0 };
+    let bytes = store
+        .read(transaction!(|sql| sql
+            .count(&files, &values![client, &owner])
+            .await))
+        .await?;
+    let mut usage = EndUserUsage {
+        bytes,
+        open_turns: 0,
+    };
     let mut after = TaskId::from_bytes([0; 16]);
     loop {
         let (query, name) = (query.clone(), name.to_owned());
-        let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?, row.take()?, row.take()?, row.take()?));
+        let read = |row: &mut Row<'_>| {
+            Ok((
+                row.take()?,
+                row.take()?,
+                row.take()?,
+                row.take()?,
+                row.take()?,
+            ))
+        };
         let rows: Vec<(TaskId, u64, u64, Option<Json>, u64)> = store
-            .read(transaction!(|sql| sql.many(&query, &values![&name, client, after], read).await))
+            .read(transaction!(|sql| sql
+                .many(&query, &values![&name, client, after], read)
+                .await))
             .await?;
         for (_, bytes, open, record, reply_bytes) in &rows {
             if record.as_ref().is_some_and(has_message) {
@@ -206,26 +270,62 @@ pub async fn of_end_user(store: &SqlStore, client: AgentId, name: &str) -> Store
                 usage.bytes += reply_bytes;
             }
         }
-        let Some((last, ..)) = rows.get(ROWS_MAX - 1) else { return Ok(usage) };
+        let Some((last, ..)) = rows.get(ROWS_MAX - 1) else {
+            return Ok(usage);
+        };
         after = *last;
     }
 }
 
 async fn sent_by(store: &SqlStore, agent: Value<'static>) -> StoreResult<u64> {
-    let messages =
-        Rows { table: "messages", by: "from_agent", value: agent.clone(), key: "seq", first: Value::Int(0) };
-    let schedules =
-        Rows { table: "schedules", by: "client", value: agent.clone(), key: "id", first: FIRST_ID };
-    let files = Rows { table: "files", by: "client", value: agent.clone(), key: "id", first: FIRST_ID };
-    let negotiations =
-        Rows { table: "negotiations", by: "client", value: agent, key: "listed_as", first: FIRST_ID };
+    let messages = Rows {
+        table: "messages",
+        by: "from_agent",
+        value: agent.clone(),
+        key: "seq",
+        first: Value::Int(0),
+    };
+    let schedules = Rows {
+        table: "schedules",
+        by: "client",
+        value: agent.clone(),
+        key: "id",
+        first: FIRST_ID,
+    };
+    let files = Rows {
+        table: "files",
+        by: "client",
+        value: agent.clone(),
+        key: "id",
+        first: FIRST_ID,
+    };
+    let negotiations = Rows {
+        table: "negotiations",
+        by: "client",
+        value: agent,
+        key: "listed_as",
+        first: FIRST_ID,
+    };
     let agreement = total("document", "agreements WHERE negotiation = negotiations.id");
-    let mut bytes = messages.sum(store, &format!("{ROW_BYTES} + {}", lengths("payload"))).await?;
-    bytes += schedules.sum(store, &format!("{RECORD_BYTES} + {}", lengths("definition"))).await?;
+    let mut bytes = messages
+        .sum(store, &format!("{ROW_BYTES} + {}", lengths("payload")))
+        .await?;
+    bytes += schedules
+        .sum(
+            store,
+            &format!("{RECORD_BYTES} + {}", lengths("definition")),
+        )
+        .await?;
     bytes += files.sum(store, &file_bytes()).await?;
     Ok(bytes
         + negotiations
-            .sum(store, &format!("{RECORD_BYTES} + {agreement} + {}", lengths("terms, offers")))
+            .sum(
+                store,
+                &format!(
+                    "{RECORD_BYTES} + {agreement} + {}",
+                    lengths("terms, offers")
+                ),
+            )
             .await?)
 }
 
@@ -233,10 +333,19 @@ async fn instances(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
     let list = format!(
         "SELECT class FROM hosted_classes c WHERE instances > 0 AND {CLASS_OWNER} IS NOT DISTINCT FROM ?1"
     );
-    let classes: Vec<String> =
-        store.read(transaction!(|sql| sql.many(&list, &[owner.into()], |row| row.take()).await)).await?;
-    let timers = total("body", "hosted_timers t WHERE t.class = i.class AND t.name = i.name");
-    let instance = format!("{ROW_BYTES} + {} + pages * {PAGE_BYTES} + {timers}", lengths("state"));
+    let classes: Vec<String> = store
+        .read(transaction!(|sql| sql
+            .many(&list, &[owner.into()], |row| row.take())
+            .await))
+        .await?;
+    let timers = total(
+        "body",
+        "hosted_timers t WHERE t.class = i.class AND t.name = i.name",
+    );
+    let instance = format!(
+        "{ROW_BYTES} + {} + pages * {PAGE_BYTES} + {timers}",
+        lengths("state")
+    );
     let mut bytes = 0;
     for class in classes {
         let rows = Rows {

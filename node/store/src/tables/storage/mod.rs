@@ -29,22 +29,52 @@ fn key(owner: QuotaOwner) -> UserId {
 async fn add(sql: &Sql<'_>, added: &BTreeMap<QuotaOwner, u64>) -> Result<(), Failure> {
     let add = "INSERT INTO storage_usage (owner, bytes) VALUES (?1, ?2) ON CONFLICT (owner)
         DO UPDATE SET bytes = storage_usage.bytes + excluded.bytes, due_at = storage_usage.earliest_at";
-    let rows: Vec<_> = added.iter().map(|(owner, bytes)| Vec::from(values![key(*owner), *bytes])).collect();
+    let rows: Vec<_> = added
+        .iter()
+        .map(|(owner, bytes)| Vec::from(values![key(*owner), *bytes]))
+        .collect();
     sql.each(add, &rows).await.map(drop)
 }
 
 async fn save(sql: &Sql<'_>, owner: QuotaOwner, count: Count) -> Result<(), Failure> {
-    if owner.is_some() && !sql.exists("SELECT 1 FROM users WHERE id = ?1", &values![owner]).await? {
-        return sql.execute("DELETE FROM storage_usage WHERE owner = ?1", &values![owner]).await.map(drop);
+    if owner.is_some()
+        && !sql
+            .exists("SELECT 1 FROM users WHERE id = ?1", &values![owner])
+            .await?
+    {
+        return sql
+            .execute(
+                "DELETE FROM storage_usage WHERE owner = ?1",
+                &values![owner],
+            )
+            .await
+            .map(drop);
     }
     // When two counts run at once, the first to end is kept.
     let save = "UPDATE storage_usage SET bytes = bytes - ?2 + ?4, counted_at = greatest(?5, counted_at + 1), earliest_at = ?6,
             due_at = CASE WHEN due_at = earliest_at THEN ?6::bigint ELSE ?7::bigint END
         WHERE owner = ?1 AND counted_at = ?3";
-    let Count { before, bytes, at, earliest_at, due_at } = count;
-    sql.execute(save, &values![key(owner), before.bytes, before.counted_at, bytes, at, earliest_at, due_at])
-        .await
-        .map(drop)
+    let Count {
+        before,
+        bytes,
+        at,
+        earliest_at,
+        due_at,
+    } = count;
+    sql.execute(
+        save,
+        &values![
+            key(owner),
+            before.bytes,
+            before.counted_at,
+            bytes,
+            at,
+            earliest_at,
+            due_at
+        ],
+    )
+    .await
+    .map(drop)
 }
 
 async fn totals(sql: &Sql<'_>, quota: u64) -> Result<UsageTotals, Failure> {
@@ -71,7 +101,10 @@ async fn totals(sql: &Sql<'_>, quota: u64) -> Result<UsageTotals, Failure> {
 impl StorageStore for SqlStore {
     async fn stored_bytes(&self, owner: QuotaOwner) -> StoreResult<u64> {
         const READ: &str = "SELECT coalesce(max(bytes), 0) FROM storage_usage WHERE owner = ?1";
-        self.read(transaction!(|sql| sql.count(READ, &values![key(owner)]).await)).await
+        self.read(transaction!(|sql| sql
+            .count(READ, &values![key(owner)])
+            .await))
+            .await
     }
 
     async fn add_usage(&self, added: BTreeMap<QuotaOwner, u64>) -> StoreResult<()> {
@@ -79,17 +112,26 @@ impl StorageStore for SqlStore {
     }
 
     async fn owner_to_count(&self, now: Timestamp) -> StoreResult<Option<QuotaOwner>> {
-        const DUE: &str =
-            "SELECT nullif(owner, ?2) FROM storage_usage WHERE due_at <= ?1 ORDER BY due_at LIMIT 1";
-        self.read(transaction!(|sql| sql.optional(DUE, &values![now, OWNERLESS], |row| row.take()).await))
+        const DUE: &str = "SELECT nullif(owner, ?2) FROM storage_usage WHERE due_at <= ?1 ORDER BY due_at LIMIT 1";
+        self.read(transaction!(|sql| sql
+            .optional(DUE, &values![now, OWNERLESS], |row| row.take())
+            .await))
             .await
     }
 
     async fn begin_count(&self, owner: QuotaOwner, until: Timestamp) -> StoreResult<Usage> {
         // The two times are equal again if something changes during the count.
         const BEGIN: &str = "UPDATE storage_usage SET earliest_at = ?2, due_at = ?2::bigint + 1 WHERE owner = ?1 RETURNING bytes, counted_at";
-        let read = |row: &mut Row<'_>| Ok(Usage { bytes: row.take()?, counted_at: row.take()? });
-        self.write(transaction!(|sql| sql.one(BEGIN, &values![key(owner), until], read).await)).await
+        let read = |row: &mut Row<'_>| {
+            Ok(Usage {
+                bytes: row.take()?,
+                counted_at: row.take()?,
+            })
+        };
+        self.write(transaction!(|sql| sql
+            .one(BEGIN, &values![key(owner), until], read)
+            .await))
+            .await
     }
 
     async fn count_bytes(&self, owner: QuotaOwner) -> StoreResult<u64> {
@@ -101,15 +143,20 @@ impl StorageStore for SqlStore {
     }
 
     async fn save_count(&self, owner: QuotaOwner, count: Count) -> StoreResult<()> {
-        self.write(transaction!(|sql| save(sql, owner, count).await)).await
+        self.write(transaction!(|sql| save(sql, owner, count).await))
+            .await
     }
 
     async fn usage_totals(&self, user_quota: u64) -> StoreResult<UsageTotals> {
-        self.read(transaction!(|sql| totals(sql, user_quota).await)).await
+        self.read(transaction!(|sql| totals(sql, user_quota).await))
+            .await
     }
 
     async fn quota_owner_of_class(&self, class: SmolStr) -> StoreResult<QuotaOwner> {
         let query = format!("SELECT (SELECT {CLASS_OWNER} FROM hosted_classes c WHERE class = ?1)");
-        self.read(transaction!(|sql| sql.one(&query, &values![class.as_str()], |row| row.take()).await)).await
+        self.read(transaction!(|sql| sql
+            .one(&query, &values![class.as_str()], |row| row.take())
+            .await))
+            .await
     }
 }

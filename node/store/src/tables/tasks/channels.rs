@@ -5,7 +5,8 @@ use std::collections::HashMap;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    ChannelState, ChunkRange, CloseStream, NOBODY, StoreError, StoreResult, StoredChunk, TaskChannelStore,
+    ChannelState, ChunkRange, CloseStream, NOBODY, StoreError, StoreResult, StoredChunk,
+    TaskChannelStore,
 };
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, TaskId};
@@ -44,13 +45,16 @@ fn read_stream(row: &mut Row<'_>) -> Result<Stream, Failure> {
     };
     let (checksum, total_size): (Option<[u8; 32]>, Option<u64>) = (row.take()?, row.take()?);
     let closing = checksum.zip(total_size);
-    let closing =
-        closing.map(|(sum, total_size)| Closing { checksum: Checksum::from_bytes(sum), total_size });
+    let closing = closing.map(|(sum, total_size)| Closing {
+        checksum: Checksum::from_bytes(sum),
+        total_size,
+    });
     Ok((of, StreamState { closing, ..state }, row.take()?))
 }
 
 async fn streams(sql: &Sql<'_>, tasks: Value<'_>) -> Result<Vec<Stream>, Failure> {
-    let list = "SELECT task, direction, base, last_seq, chunks, bytes, checksum, total_size, heard_by
+    let list =
+        "SELECT task, direction, base, last_seq, chunks, bytes, checksum, total_size, heard_by
         FROM task_channel_streams WHERE task = ANY(?1)";
     sql.many(list, &[tasks], read_stream).await
 }
@@ -58,7 +62,12 @@ async fn streams(sql: &Sql<'_>, tasks: Value<'_>) -> Result<Vec<Stream>, Failure
 /// The newest checkpoint of a task.
 pub async fn checkpoint(sql: &Sql<'_>, task: TaskId) -> Result<Option<Checkpoint>, Failure> {
     let read = |row: &mut Row<'_>| damaged::checkpoint(row, "task_checkpoints");
-    sql.optional("SELECT task, seq, state FROM task_checkpoints WHERE task = ?1", &values![task], read).await
+    sql.optional(
+        "SELECT task, seq, state FROM task_checkpoints WHERE task = ?1",
+        &values![task],
+        read,
+    )
+    .await
 }
 
 /// A task and its channel.
@@ -81,18 +90,27 @@ pub async fn channel(sql: &Sql<'_>, id: TaskId) -> Result<ChannelState, Failure>
 
 /// Locks and reads tasks. All transactions lock in id order.
 async fn lock(sql: &Sql<'_>, tasks: Value<'_>) -> Result<HashMap<TaskId, TaskFacts>, Failure> {
-    let query =
-        "SELECT id, status, client, provider FROM tasks WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE";
+    let query = "SELECT id, status, client, provider FROM tasks WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE";
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
         let status = row.named(TaskStatus::parse)?;
-        Ok((id, TaskFacts { status, client: row.take()?, provider: row.take()? }))
+        Ok((
+            id,
+            TaskFacts {
+                status,
+                client: row.take()?,
+                provider: row.take()?,
+            },
+        ))
     };
     Ok(sql.many(query, &[tasks], read).await?.into_iter().collect())
 }
 
 async fn lock_one(sql: &Sql<'_>, task: TaskId) -> Result<TaskFacts, Failure> {
-    lock(sql, Value::ids([task])).await?.remove(&task).ok_or(Failure::Refused(StoreError::NotFound))
+    lock(sql, Value::ids([task]))
+        .await?
+        .remove(&task)
+        .ok_or(Failure::Refused(StoreError::NotFound))
 }
 
 /// Checksums of chunks already stored at the seqs of `puts`.
@@ -105,9 +123,16 @@ async fn known(
     let row = |put: &PutChunk| Vec::from(values![put.task, put.direction.number(), put.chunk.seq]);
     let rows: Vec<_> = puts.iter().map(row).collect();
     let read = |row: &mut Row<'_>| {
-        Ok(((row.take()?, read_direction(row)?, row.take()?), Checksum::from_bytes(row.take()?)))
+        Ok((
+            (row.take()?, read_direction(row)?, row.take()?),
+            Checksum::from_bytes(row.take()?),
+        ))
     };
-    Ok(sql.each_returning(query, &rows, read).await?.into_iter().collect())
+    Ok(sql
+        .each_returning(query, &rows, read)
+        .await?
+        .into_iter()
+        .collect())
 }
 
 /// Stores chunks of any tasks in order, by the rules of [`Batch`].
@@ -122,22 +147,40 @@ pub async fn put_chunks(
     let of = Value::ids(of);
     // Read after locking, to see rows that another transaction just added.
     let tasks = lock(sql, of.clone()).await?;
-    let streams = streams(sql, of).await?.into_iter().map(|(of, state, _)| (of, state)).collect();
-    let mut batch = Batch { tasks, streams, known: known(sql, puts).await?, ..Batch::default() };
+    let streams = streams(sql, of)
+        .await?
+        .into_iter()
+        .map(|(of, state, _)| (of, state))
+        .collect();
+    let mut batch = Batch {
+        tasks,
+        streams,
+        known: known(sql, puts).await?,
+        ..Batch::default()
+    };
     let results: Vec<_> = puts.iter().map(|put| batch.take(put, bounds)).collect();
     let mut new = Vec::new();
     for (put, result) in puts.iter().zip(&results) {
         if let Ok(Taken::New(nth)) = result {
             let (task, direction, chunk) = (put.task, put.direction.number(), &put.chunk);
             let content = chunk.bytes.as_slice();
-            let row = values![task, direction, chunk.seq, *nth, &put.digest.0, chunk.is_base64, content];
+            let row = values![
+                task,
+                direction,
+                chunk.seq,
+                *nth,
+                &put.digest.0,
+                chunk.is_base64,
+                content
+            ];
             new.push(Vec::from(row));
         }
     }
     if new.is_empty() {
         return Ok(results);
     }
-    let insert = "INSERT INTO task_channel_chunks (task, direction, seq, nth, digest, is_base64, content)
+    let insert =
+        "INSERT INTO task_channel_chunks (task, direction, seq, nth, digest, is_base64, content)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
     sql.each(insert, &new).await?;
     for (task, direction) in &batch.grown {
@@ -146,8 +189,11 @@ pub async fn put_chunks(
         }
     }
     let grown = Value::ids(batch.grown.iter().map(|(task, _)| *task));
-    sql.execute("UPDATE tasks SET has_chunks = true WHERE id = ANY(?1) AND has_chunks = false", &[grown])
-        .await?;
+    sql.execute(
+        "UPDATE tasks SET has_chunks = true WHERE id = ANY(?1) AND has_chunks = false",
+        &[grown],
+    )
+    .await?;
     if !batch.begun.is_empty() {
         writes::begin(sql, &batch.begun).await?;
     }
@@ -163,8 +209,21 @@ async fn put_stream(
     let put = "INSERT INTO task_channel_streams (task, direction, base, last_seq, chunks, bytes, heard_by)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7) ON CONFLICT (task, direction) DO UPDATE
         SET base = excluded.base, last_seq = excluded.last_seq, chunks = excluded.chunks, bytes = excluded.bytes";
-    let (direction, StreamState { base, last_seq, chunks, bytes, .. }) = (direction.number(), *state);
-    sql.execute(put, &values![task, direction, base, last_seq, chunks, bytes, NOBODY]).await?;
+    let (
+        direction,
+        StreamState {
+            base,
+            last_seq,
+            chunks,
+            bytes,
+            ..
+        },
+    ) = (direction.number(), *state);
+    sql.execute(
+        put,
+        &values![task, direction, base, last_seq, chunks, bytes, NOBODY],
+    )
+    .await?;
     Ok(())
 }
 
@@ -177,10 +236,14 @@ pub async fn read_chunks(
     bytes_max: usize,
 ) -> Result<Vec<StoredChunk>, Failure> {
     let (order, after, nth_max, than) = match range {
-        ChunkRange::BySeq { after, nth_max } => ("seq", after.map_or(-1, whole), whole(nth_max), None),
-        ChunkRange::Late { than, after, nth_max } => {
-            ("seq", after.map_or(-1, whole), whole(nth_max), Some(than))
+        ChunkRange::BySeq { after, nth_max } => {
+            ("seq", after.map_or(-1, whole), whole(nth_max), None)
         }
+        ChunkRange::Late {
+            than,
+            after,
+            nth_max,
+        } => ("seq", after.map_or(-1, whole), whole(nth_max), Some(than)),
         ChunkRange::ByArrival { after } => ("nth", whole(after), i64::MAX, None),
     };
     let late = match than {
@@ -197,7 +260,14 @@ pub async fn read_chunks(
     );
     let read = |row: &mut Row<'_>| {
         let (nth, seq, is_base64) = (row.take()?, row.take()?, row.take()?);
-        Ok(StoredChunk { nth, chunk: ChannelChunk { seq, is_base64, bytes: row.take()? } })
+        Ok(StoredChunk {
+            nth,
+            chunk: ChannelChunk {
+                seq,
+                is_base64,
+                bytes: row.take()?,
+            },
+        })
     };
     let query = match sql.dialect() {
         // SQLite reads rows lazily, so the query needs no byte limit.
@@ -216,7 +286,14 @@ pub async fn read_chunks(
         }
     };
     // The per-row overhead bounds the number of empty chunks.
-    sql.within(&query, &values, read, |stored| stored.chunk.bytes.len() + ROW_BYTES, bytes_max).await
+    sql.within(
+        &query,
+        &values,
+        read,
+        |stored| stored.chunk.bytes.len() + ROW_BYTES,
+        bytes_max,
+    )
+    .await
 }
 
 /// Overhead counted per chunk, in addition to its payload.
@@ -228,20 +305,38 @@ pub async fn close(
     close: &CloseStream,
     now: Timestamp,
 ) -> Result<Result<(), Refusal>, Failure> {
-    let CloseStream { task, direction, by, checked, closing } = *close;
+    let CloseStream {
+        task,
+        direction,
+        by,
+        checked,
+        closing,
+    } = *close;
     let begins = match lock_one(sql, task).await?.admit(by, direction.sender()) {
         Ok(begins) => begins,
         Err(refusal) => return Ok(Err(refusal)),
     };
-    let found = streams(sql, Value::ids([task])).await?.into_iter().find(|((_, of), ..)| *of == direction);
+    let found = streams(sql, Value::ids([task]))
+        .await?
+        .into_iter()
+        .find(|((_, of), ..)| *of == direction);
     if found.map_or_else(StreamState::default, |(_, state, _)| state) != checked {
         return Err(StoreError::Conflict.into());
     }
     put_stream(sql, task, direction, &checked).await?;
     let end = "UPDATE task_channel_streams SET checksum = ?1, total_size = ?2, closed_at = ?3
         WHERE task = ?4 AND direction = ?5";
-    sql.execute(end, &values![&closing.checksum.0, closing.total_size, now, task, direction.number()])
-        .await?;
+    sql.execute(
+        end,
+        &values![
+            &closing.checksum.0,
+            closing.total_size,
+            now,
+            task,
+            direction.number()
+        ],
+    )
+    .await?;
     if begins {
         writes::begin(sql, &[(task, now)]).await?;
     }
@@ -256,7 +351,8 @@ pub async fn note_heard(
     by: AgentId,
 ) -> Result<(), Failure> {
     let note = "UPDATE task_channel_streams SET heard_by = ?1 WHERE task = ?2 AND direction = ?3";
-    sql.execute(note, &values![by, task, direction.number()]).await?;
+    sql.execute(note, &values![by, task, direction.number()])
+        .await?;
     Ok(())
 }
 
@@ -275,7 +371,11 @@ pub async fn set_progress(
     }
     let set = "UPDATE tasks SET progress_percent = ?1, progress_message = ?2, updated_at = greatest(?3, updated_at + 1)
         WHERE id = ?4";
-    sql.execute(set, &values![progress.percent.get(), progress.message.as_ref(), now, task]).await?;
+    sql.execute(
+        set,
+        &values![progress.percent.get(), progress.message.as_ref(), now, task],
+    )
+    .await?;
     Ok(Ok(()))
 }
 
@@ -298,7 +398,8 @@ pub async fn set_checkpoint(
     if is_new {
         let keep = "INSERT INTO task_checkpoints (task, seq, state, updated_at) VALUES (?1, ?2, ?3, ?4)
             ON CONFLICT (task) DO UPDATE SET seq = excluded.seq, state = excluded.state, updated_at = excluded.updated_at";
-        sql.execute(keep, &values![task, new.seq, &new.state, now]).await?;
+        sql.execute(keep, &values![task, new.seq, &new.state, now])
+            .await?;
     }
     if is_new && begins {
         writes::begin(sql, &[(task, now)]).await?;
@@ -316,11 +417,13 @@ pub async fn purge(sql: &Sql<'_>, task: TaskId) -> Result<usize, Failure> {
 #[async_trait]
 impl TaskChannelStore for SqlStore {
     async fn task_channel(&self, task: TaskId) -> StoreResult<ChannelState> {
-        self.read(transaction!(|sql| channel(sql, task).await)).await
+        self.read(transaction!(|sql| channel(sql, task).await))
+            .await
     }
 
     async fn checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>> {
-        self.read(transaction!(|sql| checkpoint(sql, task).await)).await
+        self.read(transaction!(|sql| checkpoint(sql, task).await))
+            .await
     }
 
     async fn put_channel_chunks(
@@ -328,7 +431,8 @@ impl TaskChannelStore for SqlStore {
         puts: Vec<PutChunk>,
         bounds: StreamBounds,
     ) -> StoreResult<Vec<Result<Taken, Refusal>>> {
-        self.write(transaction!(|sql| put_chunks(sql, &puts, bounds).await)).await
+        self.write(transaction!(|sql| put_chunks(sql, &puts, bounds).await))
+            .await
     }
 
     async fn read_channel_chunks(
@@ -338,11 +442,18 @@ impl TaskChannelStore for SqlStore {
         range: ChunkRange,
         bytes_max: usize,
     ) -> StoreResult<Vec<StoredChunk>> {
-        self.read(transaction!(|sql| read_chunks(sql, task, direction, range, bytes_max).await)).await
+        self.read(transaction!(|sql| read_chunks(
+            sql, task, direction, range, bytes_max
+        )
+        .await))
+            .await
     }
 
     async fn note_heard(&self, task: TaskId, direction: Direction, by: AgentId) -> StoreResult<()> {
-        self.write(transaction!(|sql| note_heard(sql, task, direction, by).await)).await
+        self.write(transaction!(
+            |sql| note_heard(sql, task, direction, by).await
+        ))
+        .await
     }
 
     async fn close_channel_stream(
@@ -350,7 +461,8 @@ impl TaskChannelStore for SqlStore {
         closing: CloseStream,
         now: Timestamp,
     ) -> StoreResult<Result<(), Refusal>> {
-        self.write(transaction!(|sql| close(sql, &closing, now).await)).await
+        self.write(transaction!(|sql| close(sql, &closing, now).await))
+            .await
     }
 
     async fn set_progress(
@@ -360,7 +472,11 @@ impl TaskChannelStore for SqlStore {
         progress: Progress,
         now: Timestamp,
     ) -> StoreResult<Result<(), Refusal>> {
-        self.write(transaction!(|sql| set_progress(sql, task, by, &progress, now).await)).await
+        self.write(transaction!(|sql| set_progress(
+            sql, task, by, &progress, now
+        )
+        .await))
+            .await
     }
 
     async fn set_checkpoint(
@@ -370,6 +486,9 @@ impl TaskChannelStore for SqlStore {
         new: Checkpoint,
         now: Timestamp,
     ) -> StoreResult<Result<bool, Refusal>> {
-        self.write(transaction!(|sql| set_checkpoint(sql, task, by, &new, now).await)).await
+        self.write(transaction!(
+            |sql| set_checkpoint(sql, task, by, &new, now).await
+        ))
+        .await
     }
 }

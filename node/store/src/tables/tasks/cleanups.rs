@@ -11,8 +11,8 @@ use std::collections::HashSet;
 use muster_protocol::base::ids::{TaskId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::cleanups::{
-    self, Cleanup, CleanupChange, CleanupCondition, CleanupId, CleanupStatus, CleanupTotals, CleanupView,
-    shown_id,
+    self, Cleanup, CleanupChange, CleanupCondition, CleanupId, CleanupStatus, CleanupTotals,
+    CleanupView, shown_id,
 };
 use muster_protocol::tasks::damage::SUBSTITUTE;
 use muster_protocol::tasks::lifecycle::event::Effect;
@@ -29,7 +29,9 @@ const COLUMNS: &str = "id, number, step, agent, runs_when, bytes, capability, in
 pub async fn apply(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<Vec<Job>, Failure> {
     let (mut ended, mut reads) = (Vec::new(), Vec::new());
     for job in jobs {
-        let Some(task) = job.task().filter(|task| task.has_cleanups()) else { continue };
+        let Some(task) = job.task().filter(|task| task.has_cleanups()) else {
+            continue;
+        };
         for effect in &job.effects {
             if let Effect::Cleanup(change) = effect {
                 store(sql, job.id, change).await?;
@@ -55,13 +57,24 @@ pub async fn apply(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<Vec<Jo
     for job in &mut new {
         job.hold_if(held.contains(&job.id));
     }
-    sql.defer_each("UPDATE cleanups SET submitted = ?3 WHERE task IN (?1) AND id = ?2", &submitted).await?;
+    sql.defer_each(
+        "UPDATE cleanups SET submitted = ?3 WHERE task IN (?1) AND id = ?2",
+        &submitted,
+    )
+    .await?;
     Ok(new)
 }
 
 async fn store(sql: &Sql<'_>, task: TaskId, change: &CleanupChange) -> Result<(), Failure> {
     match change {
-        CleanupChange::Defer(Cleanup { id, step, agent, capability, input, when }) => {
+        CleanupChange::Defer(Cleanup {
+            id,
+            step,
+            agent,
+            capability,
+            input,
+            when,
+        }) => {
             let insert = format!(
                 "INSERT INTO cleanups (task, {COLUMNS})
                 VALUES (?1, ?2, (SELECT coalesce(max(number), 0) + 1 FROM cleanups WHERE task = ?1), ?3, ?4, ?5, ?6, ?7, ?8)
@@ -69,7 +82,16 @@ async fn store(sql: &Sql<'_>, task: TaskId, change: &CleanupChange) -> Result<()
             );
             sql.defer(
                 &insert,
-                &values![task, *id, *step, *agent, when.as_str(), change.bytes(), capability, input],
+                &values![
+                    task,
+                    *id,
+                    *step,
+                    *agent,
+                    when.as_str(),
+                    change.bytes(),
+                    capability,
+                    input
+                ],
             )
             .await
         }
@@ -77,7 +99,8 @@ async fn store(sql: &Sql<'_>, task: TaskId, change: &CleanupChange) -> Result<()
             let withdraw =
                 "UPDATE cleanups SET withdrawn_by = ?3 WHERE task = ?1 AND id = ?2 AND withdrawn_by IS NULL
                 AND (SELECT coalesce(a.owner, a.id) FROM agents a WHERE a.id = cleanups.agent) = ?4";
-            sql.defer(withdraw, &values![task, *id, *step, *owner]).await
+            sql.defer(withdraw, &values![task, *id, *step, *owner])
+                .await
         }
     }
 }
@@ -94,7 +117,10 @@ async fn pending(sql: &Sql<'_>, task: TaskId) -> Result<Vec<(Cleanup, Option<Use
             agent: row.take()?,
             when: row.named(CleanupCondition::parse)?,
             capability: row.take()?,
-            input: row.cell()?.json_or(SUBSTITUTE, Damage::somewhere_in("cleanups")).ok_or_else(broken)?,
+            input: row
+                .cell()?
+                .json_or(SUBSTITUTE, Damage::somewhere_in("cleanups"))
+                .ok_or_else(broken)?,
         };
         Ok((cleanup, row.take()?))
     };
@@ -104,13 +130,18 @@ async fn pending(sql: &Sql<'_>, task: TaskId) -> Result<Vec<(Cleanup, Option<Use
 /// Gives a retry the cleanups and withdrawals whose steps it will replay instead of running. Its steps must be stored already.
 pub async fn copy_to_retry(sql: &Sql<'_>, old: TaskId, retry: TaskId) -> Result<(), Failure> {
     let kept = "SELECT key FROM steps WHERE task = ?1 AND status = 'completed'";
-    let kept = sql.many(kept, &values![retry], |row| Ok(hash_of(&row.take::<String>()?))).await?;
+    let kept = sql
+        .many(kept, &values![retry], |row| {
+            Ok(hash_of(&row.take::<String>()?))
+        })
+        .await?;
     let copy = format!(
         "INSERT INTO cleanups (task, withdrawn_by, {COLUMNS})
         SELECT ?1::uuid, CASE WHEN withdrawn_by = ANY(?3) THEN withdrawn_by END, {COLUMNS} FROM cleanups
         WHERE task = ?2 AND step = ANY(?3)"
     );
-    sql.defer(&copy, &[retry.into(), old.into(), Value::Ids(kept)]).await
+    sql.defer(&copy, &[retry.into(), old.into(), Value::Ids(kept)])
+        .await
 }
 
 pub async fn totals(sql: &Sql<'_>, task: TaskId, id: CleanupId) -> Result<CleanupTotals, Failure> {
@@ -118,7 +149,11 @@ pub async fn totals(sql: &Sql<'_>, task: TaskId, id: CleanupId) -> Result<Cleanu
         "SELECT count(*) FILTER (WHERE withdrawn_by IS NULL AND id <> ?2), coalesce(sum(bytes), 0)::bigint,
         count(*) FILTER (WHERE id = ?2) > 0 FROM cleanups WHERE task = ?1";
     let read = |row: &mut Row<'_>| {
-        Ok(CleanupTotals { pending: row.take()?, bytes: row.take()?, is_known: row.take()? })
+        Ok(CleanupTotals {
+            pending: row.take()?,
+            bytes: row.take()?,
+            is_known: row.take()?,
+        })
     };
     sql.one(query, &values![task, id], read).await
 }

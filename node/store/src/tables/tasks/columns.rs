@@ -73,10 +73,19 @@ pub fn read_task(row: &mut Row<'_>) -> Result<Task, Failure> {
     let input = damaged::document(cells.input, id);
     let message = cells.progress_message.get()?;
     let percent = cells.progress_percent.get::<Option<f64>>()?;
-    let percent = percent.map(|percent| Percent::new(percent).ok_or_else(broken)).transpose()?;
+    let percent = percent
+        .map(|percent| Percent::new(percent).ok_or_else(broken))
+        .transpose()?;
     let (root, parent): (Option<TaskId>, Option<TaskId>) = (cells.root.get()?, cells.parent.get()?);
-    let ancestors = root.into_iter().chain(parent.filter(|_| parent != root)).collect();
-    let links = Links { conversation: cells.conversation.get()?, ancestors, ..Links::default() };
+    let ancestors = root
+        .into_iter()
+        .chain(parent.filter(|_| parent != root))
+        .collect();
+    let links = Links {
+        conversation: cells.conversation.get()?,
+        ancestors,
+        ..Links::default()
+    };
     Ok(Task {
         id,
         status: TaskStatus::parse(cells.status.get()?).ok_or_else(broken)?,
@@ -127,7 +136,14 @@ fn values_of(task: &Task) -> Columns<Value<'_>> {
         claims,
         tags,
         hiring,
-        payment: Payment { price, fee, escrow, request: _, is_unmetered: _ },
+        payment:
+            Payment {
+                price,
+                fee,
+                escrow,
+                request: _,
+                is_unmetered: _,
+            },
         created_at,
         updated_at,
         ended_at,
@@ -160,8 +176,14 @@ fn values_of(task: &Task) -> Columns<Value<'_>> {
         updated_at: (*updated_at).into(),
         ended_at: (*ended_at).into(),
         escrow: escrow.as_str().into(),
-        progress_percent: progress.as_ref().map(|progress| progress.percent.get()).into(),
-        progress_message: progress.as_ref().and_then(|progress| progress.message.as_ref()).into(),
+        progress_percent: progress
+            .as_ref()
+            .map(|progress| progress.percent.get())
+            .into(),
+        progress_message: progress
+            .as_ref()
+            .and_then(|progress| progress.message.as_ref())
+            .into(),
         queue: queue.as_ref().map(Json::of).into(),
     }
 }
@@ -171,25 +193,44 @@ const LISTED_BYTES_MAX: usize = 64 * 1024;
 
 pub static WHOLE: LazyLock<String> = LazyLock::new(|| NAMES.all().join(", "));
 
-pub static WITHOUT_INPUT: LazyLock<String> =
-    LazyLock::new(|| Columns { input: "NULL::text", ..NAMES }.all().join(", "));
+pub static WITHOUT_INPUT: LazyLock<String> = LazyLock::new(|| {
+    Columns {
+        input: "NULL::text",
+        ..NAMES
+    }
+    .all()
+    .join(", ")
+});
 
 /// The columns without an input that events do not repeat.
 pub static BRIEF: LazyLock<String> = LazyLock::new(|| brief_if("true"));
 
 /// The columns without the documents of large tasks.
 pub static LISTED: LazyLock<String> = LazyLock::new(|| {
-    let is_small = format!("octet_length(input) + coalesce(octet_length(output), 0) <= {LISTED_BYTES_MAX}");
+    let is_small =
+        format!("octet_length(input) + coalesce(octet_length(output), 0) <= {LISTED_BYTES_MAX}");
     let input = format!("CASE WHEN {is_small} THEN input END AS input");
     let output = format!("CASE WHEN {is_small} THEN output END AS output");
-    Columns { input: input.as_str(), output: output.as_str(), ..NAMES }.all().join(", ")
+    Columns {
+        input: input.as_str(),
+        output: output.as_str(),
+        ..NAMES
+    }
+    .all()
+    .join(", ")
 });
 
 /// [`BRIEF`] for the rows that meet `condition`, and [`WITHOUT_INPUT`] for the others.
 pub fn brief_if(condition: &str) -> String {
-    let input =
-        format!("CASE WHEN {condition} AND octet_length(input) <= {REPEATED_INPUT_BYTES_MAX} THEN input END");
-    Columns { input: input.as_str(), ..NAMES }.all().join(", ")
+    let input = format!(
+        "CASE WHEN {condition} AND octet_length(input) <= {REPEATED_INPUT_BYTES_MAX} THEN input END"
+    );
+    Columns {
+        input: input.as_str(),
+        ..NAMES
+    }
+    .all()
+    .join(", ")
 }
 
 /// Takes [`inserted`].
@@ -208,7 +249,10 @@ pub fn inserted(task: &Task, has_stream: bool) -> Vec<Value<'_>> {
 /// Takes [`updated`].
 pub static UPDATE: LazyLock<String> = LazyLock::new(|| {
     let names = NAMES.changing().into_iter();
-    let changes: Vec<String> = names.zip(3..).map(|(name, mark)| format!("{name} = ?{mark}")).collect();
+    let changes: Vec<String> = names
+        .zip(3..)
+        .map(|(name, mark)| format!("{name} = ?{mark}"))
+        .collect();
     format!(
         "UPDATE tasks SET {}, has_chunks = CASE WHEN ?2 AND has_chunks
             THEN (SELECT 1 FROM task_channel_chunks WHERE task = tasks.id LIMIT 1) IS NOT NULL ELSE has_chunks END
@@ -229,5 +273,9 @@ pub const UPDATE_CHARGED: &str = "UPDATE tasks SET updated_at = ?2, queue = ?3 W
 
 /// The columns that a charge changes.
 pub fn charged(task: &Task) -> Vec<Value<'_>> {
-    Vec::from(values![task.id, task.updated_at, task.queue.as_ref().map(Json::of)])
+    Vec::from(values![
+        task.id,
+        task.updated_at,
+        task.queue.as_ref().map(Json::of)
+    ])
 }

@@ -32,23 +32,42 @@ pub fn tags(cell: Cell<'_>, task: TaskId) -> Result<Tags, Failure> {
         return Ok(Tags::default());
     }
     let substitute = || Tags::from_iter([(damage::LOST_TAGS.into(), String::new())]);
-    Ok(cell.document_unless(Damage::of("tasks", task))?.unwrap_or_else(substitute))
+    Ok(cell
+        .document_unless(Damage::of("tasks", task))?
+        .unwrap_or_else(substitute))
 }
 
 /// Reads `task, seq, state` of a table of checkpoints.
 pub fn checkpoint(row: &mut Row<'_>, table: &'static str) -> Result<Checkpoint, Failure> {
     let damage = Damage::of(table, row.take()?);
-    Ok(Checkpoint { seq: row.take()?, state: row.cell()?.json_or(SUBSTITUTE, damage).ok_or_else(broken)? })
+    Ok(Checkpoint {
+        seq: row.take()?,
+        state: row.cell()?.json_or(SUBSTITUTE, damage).ok_or_else(broken)?,
+    })
 }
 
 /// Reads `work.state`.
 pub fn work(cell: Cell<'_>, job: TaskId) -> Result<Work, Failure> {
-    let substitute = || Work::new(Policy { tries_max: NO_TRIES, ..Policy::default() }, Phase::Parked);
-    Ok(cell.document_unless(Damage::of("work", job))?.unwrap_or_else(substitute))
+    let substitute = || {
+        Work::new(
+            Policy {
+                tries_max: NO_TRIES,
+                ..Policy::default()
+            },
+            Phase::Parked,
+        )
+    };
+    Ok(cell
+        .document_unless(Damage::of("work", job))?
+        .unwrap_or_else(substitute))
 }
 
 /// Reads `tasks.queue`. A substitute gets `links`, so that the task's end and erasure still reach its relatives.
-pub fn record(cell: Cell<'_>, task: TaskId, links: Links) -> Result<Option<Box<QueueRecord>>, Failure> {
+pub fn record(
+    cell: Cell<'_>,
+    task: TaskId,
+    links: Links,
+) -> Result<Option<Box<QueueRecord>>, Failure> {
     if matches!(cell, Cell::Null) {
         return Ok(None);
     }
@@ -59,7 +78,10 @@ pub fn record(cell: Cell<'_>, task: TaskId, links: Links) -> Result<Option<Box<Q
         record.has_cleanups = true;
         record
     };
-    Ok(Some(cell.document_unless(Damage::of("tasks", task))?.unwrap_or_else(substitute)))
+    Ok(Some(
+        cell.document_unless(Damage::of("tasks", task))?
+            .unwrap_or_else(substitute),
+    ))
 }
 
 /// Makes a job with a substitute due, so that the next event about it ends it.
@@ -83,4 +105,5 @@ pub fn mark(mut job: Job) -> Job {
 }
 
 /// Takes the place of a damaged fold. It is what a lost chunk folds into.
-pub const LOST_PARTS: &str = r#"[{"type":"data","data":{},"id":"lost","name":"chunks_lost","seq":1}]"#;
+pub const LOST_PARTS: &str =
+    r#"[{"type":"data","data":{},"id":"lost","name":"chunks_lost","seq":1}]"#;

@@ -49,7 +49,11 @@ fn read_event(row: &mut Row<'_>) -> Result<StoredEvent, Failure> {
 
 /// The task under which a task's events are stored, and the number of its last one. Only an ended task can have a retry.
 async fn source(sql: &Sql<'_>, task: TaskId, status: TaskStatus) -> Result<(TaskId, u32), Failure> {
-    if status.is_final() { retries::events_of(sql, task).await } else { Ok((task, u32::MAX)) }
+    if status.is_final() {
+        retries::events_of(sql, task).await
+    } else {
+        Ok((task, u32::MAX))
+    }
 }
 
 async fn page(
@@ -59,15 +63,25 @@ async fn page(
     filter: &EventFilter,
 ) -> Result<Vec<StoredEvent>, Failure> {
     let (holder, last) = source(sql, task, status).await?;
-    let of_name = if filter.name.is_some() { "name = ?3" } else { "?3::text IS NULL" };
-    let untaken = if filter.only_untaken { format!("NOT {IS_TAKEN}") } else { "?1::uuid IS NOT NULL".into() };
+    let of_name = if filter.name.is_some() {
+        "name = ?3"
+    } else {
+        "?3::text IS NULL"
+    };
+    let untaken = if filter.only_untaken {
+        format!("NOT {IS_TAKEN}")
+    } else {
+        "?1::uuid IS NOT NULL".into()
+    };
     let sizes = format!(
         "SELECT number, octet_length(body) + coalesce(octet_length(headers), 0) FROM task_events e
         WHERE task = ?4 AND number > ?2 AND number <= ?5 AND {of_name} AND {IS_VISIBLE} AND {untaken}
         ORDER BY number LIMIT {PAGE_EVENTS_MAX}"
     );
     let asked = values![task, filter.after, filter.name.as_ref(), holder, last];
-    let sizes: Vec<(i64, usize)> = sql.many(&sizes, &asked, |row| Ok((row.take()?, row.take()?))).await?;
+    let sizes: Vec<(i64, usize)> = sql
+        .many(&sizes, &asked, |row| Ok((row.take()?, row.take()?)))
+        .await?;
     let (mut numbers, mut bytes) = (Vec::new(), 0);
     for (number, size) in sizes {
         if bytes >= PAGE_BYTES {
@@ -79,8 +93,16 @@ async fn page(
     if numbers.is_empty() {
         return Ok(Vec::new());
     }
-    let list = format!("{} WHERE task = ?3 AND number = ANY(?2) ORDER BY number", select("body"));
-    sql.many(&list, &[task.into(), Value::Ints(numbers), holder.into()], read_event).await
+    let list = format!(
+        "{} WHERE task = ?3 AND number = ANY(?2) ORDER BY number",
+        select("body")
+    );
+    sql.many(
+        &list,
+        &[task.into(), Value::Ints(numbers), holder.into()],
+        read_event,
+    )
+    .await
 }
 
 async fn previews(
@@ -91,23 +113,40 @@ async fn previews(
 ) -> Result<Vec<StoredEvent>, Failure> {
     let (holder, last) = source(sql, task, status).await?;
     let select = select(&format!("substr(body, 1, {PREVIEW_BYTES})"));
-    let list =
-        format!("{select} WHERE task = ?3 AND number <= ?4 AND {IS_VISIBLE} ORDER BY number DESC LIMIT ?2");
-    let mut events = sql.many(&list, &values![task, limit, holder, last], read_event).await?;
+    let list = format!(
+        "{select} WHERE task = ?3 AND number <= ?4 AND {IS_VISIBLE} ORDER BY number DESC LIMIT ?2"
+    );
+    let mut events = sql
+        .many(&list, &values![task, limit, holder, last], read_event)
+        .await?;
     events.reverse();
     Ok(events)
 }
 
 /// Oldest first, so that a retry which is made between two pages is on a later one.
-fn recipients_query(recipients: Recipients, after: [u8; 16], limit: usize) -> (String, Vec<Value<'static>>) {
-    let Recipients { client, owner, tags } = recipients;
+fn recipients_query(
+    recipients: Recipients,
+    after: [u8; 16],
+    limit: usize,
+) -> (String, Vec<Value<'static>>) {
+    let Recipients {
+        client,
+        owner,
+        tags,
+    } = recipients;
     let mut asked: Vec<Value<'static>> = vec![after.into(), limit.into()];
     let mut bind = |value: Value<'static>| {
         asked.push(value);
         format!("?{}", asked.len())
     };
-    let mut conditions =
-        selection::conditions("tasks", &Selection { tags, ..Selection::default() }, &mut bind);
+    let mut conditions = selection::conditions(
+        "tasks",
+        &Selection {
+            tags,
+            ..Selection::default()
+        },
+        &mut bind,
+    );
     if let Some(owner) = owner {
         conditions.push(format!("client_owner = {}", bind(owner.into())));
     }
@@ -115,7 +154,9 @@ fn recipients_query(recipients: Recipients, after: [u8; 16], limit: usize) -> (S
         let client = bind(client.into());
         conditions.push(match owner {
             Some(_) => {
-                format!("{client} IN (client, (SELECT r.client FROM tasks r WHERE r.id = tasks.root))")
+                format!(
+                    "{client} IN (client, (SELECT r.client FROM tasks r WHERE r.id = tasks.root))"
+                )
             }
             None => format!("client = {client}"),
         });
@@ -141,22 +182,35 @@ async fn callback_secret(
         return Err(StoreError::NotFound.into());
     }
     let known = "SELECT secret FROM callbacks WHERE task = ?1 AND name = ?2";
-    let known: Option<String> = sql.optional(known, &values![task, name], |row| row.take()).await?;
+    let known: Option<String> = sql
+        .optional(known, &values![task, name], |row| row.take())
+        .await?;
     if let Some(secret) = known {
         return Ok(secret);
     }
-    if sql.count("SELECT count(*) FROM callbacks WHERE task = ?1", &values![task]).await? >= count_max as u64
+    if sql
+        .count(
+            "SELECT count(*) FROM callbacks WHERE task = ?1",
+            &values![task],
+        )
+        .await?
+        >= count_max as u64
     {
         return Err(StoreError::LimitReached.into());
     }
     let insert = "INSERT INTO callbacks (id, task, name, secret) VALUES (?1, ?2, ?3, ?4)";
-    sql.execute(insert, &values![hash_of(new.reveal()), task, name, new.reveal()]).await?;
+    sql.execute(
+        insert,
+        &values![hash_of(new.reveal()), task, name, new.reveal()],
+    )
+    .await?;
     Ok(new.reveal().to_owned())
 }
 
 /// A task's next provider must not read what has come for the one before, nor that one keep a way into the task.
 pub async fn drop_callbacks(sql: &Sql<'_>, task: TaskId) -> Result<(), Failure> {
-    sql.execute("DELETE FROM callbacks WHERE task = ?1", &values![task]).await?;
+    sql.execute("DELETE FROM callbacks WHERE task = ?1", &values![task])
+        .await?;
     let blank = "UPDATE task_events SET key = NULL, headers = NULL, body = NULL WHERE task = ?1 AND headers IS NOT NULL";
     sql.execute(blank, &values![task]).await.map(drop)
 }
@@ -169,7 +223,8 @@ impl EventStore for SqlStore {
         status: TaskStatus,
         filter: EventFilter,
     ) -> StoreResult<Vec<StoredEvent>> {
-        self.read(transaction!(|sql| page(sql, task, status, &filter).await)).await
+        self.read(transaction!(|sql| page(sql, task, status, &filter).await))
+            .await
     }
 
     async fn event_previews(
@@ -178,7 +233,8 @@ impl EventStore for SqlStore {
         status: TaskStatus,
         limit: usize,
     ) -> StoreResult<Vec<StoredEvent>> {
-        self.read(transaction!(|sql| previews(sql, task, status, limit).await)).await
+        self.read(transaction!(|sql| previews(sql, task, status, limit).await))
+            .await
     }
 
     async fn event_recipients(
@@ -189,7 +245,8 @@ impl EventStore for SqlStore {
     ) -> StoreResult<Vec<(TaskId, Option<UserId>)>> {
         let (query, asked) = recipients_query(recipients, after, limit);
         let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
-        self.read(transaction!(|sql| sql.many(&query, &asked, read).await)).await
+        self.read(transaction!(|sql| sql.many(&query, &asked, read).await))
+            .await
     }
 
     async fn callback_secret(
@@ -199,12 +256,20 @@ impl EventStore for SqlStore {
         new: Secret,
         count_max: usize,
     ) -> StoreResult<String> {
-        self.write(transaction!(|sql| callback_secret(sql, task, &name, &new, count_max).await)).await
+        self.write(transaction!(|sql| callback_secret(
+            sql, task, &name, &new, count_max
+        )
+        .await))
+            .await
     }
 
     async fn callback_target(&self, secret: String) -> StoreResult<(TaskId, String)> {
-        let (query, id) = ("SELECT task, name FROM callbacks WHERE id = ?1", hash_of(&secret));
+        let (query, id) = (
+            "SELECT task, name FROM callbacks WHERE id = ?1",
+            hash_of(&secret),
+        );
         let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
-        self.read(transaction!(|sql| sql.one(query, &values![id], read).await)).await
+        self.read(transaction!(|sql| sql.one(query, &values![id], read).await))
+            .await
     }
 }

@@ -20,8 +20,17 @@ pub const HIRING_COLUMNS: &str =
     "id, user_id, client, agent, agent_did, task, created_at, updated_at, status";
 
 /// Adds a task and its hiring, if any.
-pub async fn create_task(sql: &Sql<'_>, task: &Task, hiring: Option<&Hiring>) -> Result<(), Failure> {
-    Box::pin(create_job(sql, Job::new_task(Arc::new(task.clone())), START.0)).await?;
+pub async fn create_task(
+    sql: &Sql<'_>,
+    task: &Task,
+    hiring: Option<&Hiring>,
+) -> Result<(), Failure> {
+    Box::pin(create_job(
+        sql,
+        Job::new_task(Arc::new(task.clone())),
+        START.0,
+    ))
+    .await?;
     match hiring {
         Some(hiring) => insert_hiring(sql, hiring).await,
         None => Ok(()),
@@ -44,7 +53,10 @@ fn read_hiring(row: &mut Row<'_>) -> Result<Hiring, Failure> {
 
 pub async fn insert_hiring(sql: &Sql<'_>, hiring: &Hiring) -> Result<(), Failure> {
     let columns = "id, user_id, client, agent, agent_did, task, created_at, updated_at";
-    let insert = format!("INSERT INTO hirings ({columns}) VALUES ({})", marks(columns));
+    let insert = format!(
+        "INSERT INTO hirings ({columns}) VALUES ({})",
+        marks(columns)
+    );
     let values = values![
         hiring.id,
         hiring.user,
@@ -60,7 +72,12 @@ pub async fn insert_hiring(sql: &Sql<'_>, hiring: &Hiring) -> Result<(), Failure
 }
 
 pub async fn hiring(sql: &Sql<'_>, id: HiringId) -> Result<Hiring, Failure> {
-    sql.one(&format!("SELECT {HIRING_COLUMNS} FROM hirings WHERE id = ?1"), &values![id], read_hiring).await
+    sql.one(
+        &format!("SELECT {HIRING_COLUMNS} FROM hirings WHERE id = ?1"),
+        &values![id],
+        read_hiring,
+    )
+    .await
 }
 
 /// Hirings, newest first.
@@ -70,13 +87,24 @@ pub async fn hirings(
     request: &PageRequest,
 ) -> Result<Page<Hiring>, Failure> {
     let list = lists::hirings(sql.dialect(), HIRING_COLUMNS, filter);
-    listed(sql, &list, request, filter.skip, read_hiring, |hiring| *hiring.id.as_bytes()).await
+    listed(sql, &list, request, filter.skip, read_hiring, |hiring| {
+        *hiring.id.as_bytes()
+    })
+    .await
 }
 
 /// Gives a failed or cancelled hiring a new task.
 pub async fn retry_hiring(sql: &Sql<'_>, id: HiringId, task: &Task) -> Result<Hiring, Failure> {
-    sql.lock("SELECT 1 FROM hirings WHERE id = ?1 FOR NO KEY UPDATE", &values![id]).await?;
-    hiring(sql, id).await?.status.check_retry().map_err(|_| StoreError::Conflict)?;
+    sql.lock(
+        "SELECT 1 FROM hirings WHERE id = ?1 FOR NO KEY UPDATE",
+        &values![id],
+    )
+    .await?;
+    hiring(sql, id)
+        .await?
+        .status
+        .check_retry()
+        .map_err(|_| StoreError::Conflict)?;
     create_task(sql, task, None).await?;
     sql.execute(
         jobs::EXTEND_TIMELINE,
@@ -92,6 +120,7 @@ pub async fn retry_hiring(sql: &Sql<'_>, id: HiringId, task: &Task) -> Result<Hi
     )
     .await?;
     let hire = "UPDATE hirings SET task = ?1, updated_at = greatest(?2, updated_at) WHERE id = ?3";
-    sql.execute(hire, &values![task.id, task.created_at, id]).await?;
+    sql.execute(hire, &values![task.id, task.created_at, id])
+        .await?;
     hiring(sql, id).await
 }

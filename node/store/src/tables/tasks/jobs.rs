@@ -71,7 +71,9 @@ pub async fn save(
 }
 
 fn changed_tasks(jobs: &[Job]) -> impl Iterator<Item = (&Job, &Task)> {
-    jobs.iter().filter(|job| job.is_changed).filter_map(|job| Some((job, job.task()?)))
+    jobs.iter()
+        .filter(|job| job.is_changed)
+        .filter_map(|job| Some((job, job.task()?)))
 }
 
 /// Writes what most tasks need, in one statement. Returns whether any webhook may exist.
@@ -91,47 +93,78 @@ async fn write_rows(
         "INSERT INTO holders (id, node, seen_at) VALUES (?1, ?2, ?3) ON CONFLICT (id) DO UPDATE SET seen_at = excluded.seen_at",
         queue.heartbeat.map(|beat| Vec::from(values![beat.holder, beat.node.as_str(), now])),
     );
-    let Some(Assumptions { rules_version, has_webhooks }) = queue.assumptions else {
+    let Some(Assumptions {
+        rules_version,
+        has_webhooks,
+    }) = queue.assumptions
+    else {
         // Reading the version waits for a change of the rules, which may be counting the ended task as open.
-        let version = if jobs.iter().any(Job::has_just_ended) { rules_version::VERSION } else { "0" };
+        let version = if jobs.iter().any(Job::has_just_ended) {
+            rules_version::VERSION
+        } else {
+            "0"
+        };
         let query = format!("SELECT EXISTS ({}), {version}", webhooks::ANY);
-        return Ok(writes.run_with(sql, &query, |row| row.take()).await?.unwrap_or(false));
+        return Ok(writes
+            .run_with(sql, &query, |row| row.take())
+            .await?
+            .unwrap_or(false));
     };
     let mut condition = format!("{} = ?1", rules_version::VERSION);
     condition.extend((!has_webhooks).then(|| format!(" AND NOT EXISTS ({})", webhooks::ANY)));
-    writes.run_if(sql, Some((&condition, rules_version))).await?;
+    writes
+        .run_if(sql, Some((&condition, rules_version)))
+        .await?;
     Ok(has_webhooks)
 }
 
 fn has_only_charged(job: &Job) -> bool {
     !job.charges.is_empty()
-        && job.effects.iter().all(|effect| matches!(effect, Effect::Charge(_) | Effect::Steps(..)))
+        && job
+            .effects
+            .iter()
+            .all(|effect| matches!(effect, Effect::Charge(_) | Effect::Steps(..)))
 }
 
 fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
     // A batch can lock a stream before its task only if the stream's row is there.
-    let has_stream = |job: &Job| job.last_seq.is_some() || dialect == Dialect::Postgres && !job.is_direct();
+    let has_stream =
+        |job: &Job| job.last_seq.is_some() || dialect == Dialect::Postgres && !job.is_direct();
     let new = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_some());
     let stored = || changed_tasks(jobs).filter(|(job, _)| job.as_created.is_none());
-    writes.add(&columns::INSERT, new().map(|(job, task)| columns::inserted(task, has_stream(job))));
+    writes.add(
+        &columns::INSERT,
+        new().map(|(job, task)| columns::inserted(task, has_stream(job))),
+    );
     let (charged, others): (Vec<_>, Vec<_>) = stored().partition(|(job, _)| has_only_charged(job));
     writes.add(
         &columns::UPDATE,
-        others.iter().map(|(job, task)| columns::updated(task, job.last_seq == Some(0))),
+        others
+            .iter()
+            .map(|(job, task)| columns::updated(task, job.last_seq == Some(0))),
     );
-    writes.add(columns::UPDATE_CHARGED, charged.iter().map(|(_, task)| columns::charged(task)));
-    let tags =
-        new().flat_map(|(_, task)| task.tags.iter().map(|(name, value)| (tag_id(name, value), task.id)));
-    let chains = new().filter_map(|(job, _)| Some((job.record()?.post_chain.as_ref()?.tag_id(), job.id)));
+    writes.add(
+        columns::UPDATE_CHARGED,
+        charged.iter().map(|(_, task)| columns::charged(task)),
+    );
+    let tags = new().flat_map(|(_, task)| {
+        task.tags
+            .iter()
+            .map(|(name, value)| (tag_id(name, value), task.id))
+    });
+    let chains =
+        new().filter_map(|(job, _)| Some((job.record()?.post_chain.as_ref()?.tag_id(), job.id)));
     let errors = jobs
         .iter()
         .filter(|job| job.has_just_ended())
         .filter_map(|job| job.task()?.error.as_ref().zip(Some(job.id)));
-    let errors =
-        errors.flat_map(|(error, task)| error_tag_ids(error).into_iter().map(move |tag| (tag, task)));
+    let errors = errors
+        .flat_map(|(error, task)| error_tag_ids(error).into_iter().map(move |tag| (tag, task)));
     writes.add(
         "INSERT INTO task_tags (tag, task) VALUES (?1, ?2) ON CONFLICT DO NOTHING",
-        tags.chain(chains).chain(errors).map(|(tag, task)| Vec::from(values![tag, task])),
+        tags.chain(chains)
+            .chain(errors)
+            .map(|(tag, task)| Vec::from(values![tag, task])),
     );
     // Every claim of a stream draws a higher epoch, and so fences off the node that created it.
     writes.add(
@@ -143,7 +176,9 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut Writes<'a>) {
     );
     writes.add(
         "UPDATE streams SET closed = true WHERE task IN (?1)",
-        stored().filter(|(job, _)| job.has_just_ended()).map(|(job, _)| Vec::from(values![job.id])),
+        stored()
+            .filter(|(job, _)| job.has_just_ended())
+            .map(|(job, _)| Vec::from(values![job.id])),
     );
 }
 
@@ -152,7 +187,11 @@ fn write_timelines<'a>(jobs: &'a [Job], writes: &mut Writes<'a>) {
     let mut first = Vec::new();
     let mut later = Vec::new();
     for job in jobs {
-        let rows = if job.as_created.is_some() { &mut first } else { &mut later };
+        let rows = if job.as_created.is_some() {
+            &mut first
+        } else {
+            &mut later
+        };
         for (nth, event) in (1_u32..).zip(history::timeline(job)) {
             rows.push(Vec::from(values![
                 job.id,
@@ -192,10 +231,18 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
             }
             retried.extend(retry_of.map(|old| Vec::from(values![task.client, old])));
         } else {
-            hirings.extend(task.hiring.map(|hiring| Vec::from(values![hiring, task.provider, now])));
+            hirings.extend(
+                task.hiring
+                    .map(|hiring| Vec::from(values![hiring, task.provider, now])),
+            );
         }
         let keeps_steps = job.record().is_some_and(|record| record.recorded.is_some());
-        if !keeps_steps && job.effects.iter().any(|effect| matches!(effect, Effect::Reassigned { .. })) {
+        if !keeps_steps
+            && job
+                .effects
+                .iter()
+                .any(|effect| matches!(effect, Effect::Reassigned { .. }))
+        {
             Box::pin(events::drop_callbacks(sql, job.id)).await?;
         }
         if job.effects.contains(&Effect::DeadLetter) {
@@ -209,19 +256,43 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
         "UPDATE hirings SET agent = ?2, agent_did = (SELECT did FROM agents WHERE agents.id = ?2),
         updated_at = greatest(?3, updated_at) WHERE id = ?1";
     sql.defer_each(update_hiring, &hirings).await?;
-    sql.defer_each("DELETE FROM dead_letters WHERE client = ?1 AND task = ?2", &retried).await?;
+    sql.defer_each(
+        "DELETE FROM dead_letters WHERE client = ?1 AND task = ?2",
+        &retried,
+    )
+    .await?;
 
-    sql.defer_each("INSERT INTO dead_letters (client, task) VALUES (?1, ?2)", &dead).await?;
-    sql.defer_each("DELETE FROM task_channel_chunks WHERE task = ?1 AND direction = 1", &restarted).await?;
-    sql.defer_each("DELETE FROM task_channel_streams WHERE task = ?1 AND direction = 1", &restarted).await?;
+    sql.defer_each(
+        "INSERT INTO dead_letters (client, task) VALUES (?1, ?2)",
+        &dead,
+    )
+    .await?;
+    sql.defer_each(
+        "DELETE FROM task_channel_chunks WHERE task = ?1 AND direction = 1",
+        &restarted,
+    )
+    .await?;
+    sql.defer_each(
+        "DELETE FROM task_channel_streams WHERE task = ?1 AND direction = 1",
+        &restarted,
+    )
+    .await?;
     Ok(())
 }
 
 async fn move_money(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
-    let holds: Vec<_> =
-        jobs.iter().filter_map(|job| job.as_created.as_deref()).flat_map(Task::entries_at_creation).collect();
-    let entries: Vec<_> =
-        holds.iter().chain(jobs.iter().flat_map(|job| job.charges.iter().chain(&job.settlement))).collect();
+    let holds: Vec<_> = jobs
+        .iter()
+        .filter_map(|job| job.as_created.as_deref())
+        .flat_map(Task::entries_at_creation)
+        .collect();
+    let entries: Vec<_> = holds
+        .iter()
+        .chain(
+            jobs.iter()
+                .flat_map(|job| job.charges.iter().chain(&job.settlement)),
+        )
+        .collect();
     ledger::post_all(sql, &entries).await
 }
 
@@ -231,7 +302,10 @@ async fn queue_webhooks(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), Failure> 
     for job in jobs {
         events.extend(WebhookEvent::of_job(job));
         if let Some(root) = WebhookEvent::root_to_tell(job) {
-            events.extend(WebhookEvent::of_background_question(job, &reads::without_input(sql, root).await?));
+            events.extend(WebhookEvent::of_background_question(
+                job,
+                &reads::without_input(sql, root).await?,
+            ));
         }
     }
     webhooks::queue_each(sql, &events).await

@@ -48,65 +48,100 @@ impl TaskStore for SqlStore {
     async fn task(&self, id: TaskId) -> StoreResult<Task> {
         if let Database::Postgres(_) = self.database {
             // A large input would delay the reads that share the connection.
-            let task = self.read_shared(transaction!(|sql| reads::brief(sql, id).await)).await?;
+            let task = self
+                .read_shared(transaction!(|sql| reads::brief(sql, id).await))
+                .await?;
             if !task.input_omitted {
                 return Ok(task);
             }
         }
-        self.read(transaction!(|sql| reads::task(sql, id).await)).await
+        self.read(transaction!(|sql| reads::task(sql, id).await))
+            .await
     }
 
     async fn task_without_input(&self, id: TaskId) -> StoreResult<Task> {
-        self.read_shared(transaction!(|sql| reads::without_input(sql, id).await)).await
+        self.read_shared(transaction!(|sql| reads::without_input(sql, id).await))
+            .await
     }
 
     async fn task_of_request(&self, request: RequestHash) -> StoreResult<Task> {
-        self.read(transaction!(|sql| reads::task_of_request(sql, request).await)).await
+        self.read(transaction!(
+            |sql| reads::task_of_request(sql, request).await
+        ))
+        .await
     }
 
     async fn tasks(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<Page<Task>> {
         let has_indexes = self.has_filter_indexes();
         let is_quick = super::lists::tasks::is_of_open_work(&filter);
         let run = transaction!(|sql| reads::tasks(sql, &filter, &page, has_indexes).await);
-        if is_quick { self.read(run).await } else { self.read_list(run).await }
+        if is_quick {
+            self.read(run).await
+        } else {
+            self.read_list(run).await
+        }
     }
 
     async fn finish_task(&self, finish: Finish) -> StoreResult<Task> {
-        self.write_settled(finish.task, transaction!(|sql| writes::finish_task(sql, &finish).await)).await
+        self.write_settled(
+            finish.task,
+            transaction!(|sql| writes::finish_task(sql, &finish).await),
+        )
+        .await
     }
 
     async fn reassign_task(&self, reassign: Reassign) -> StoreResult<Task> {
-        self.write_settled(reassign.task, transaction!(|sql| writes::reassign_task(sql, &reassign).await))
-            .await
+        self.write_settled(
+            reassign.task,
+            transaction!(|sql| writes::reassign_task(sql, &reassign).await),
+        )
+        .await
     }
 
     async fn timeline(&self, id: TaskId) -> StoreResult<Vec<TimelineEntry>> {
-        self.read(transaction!(|sql| reads::timeline(sql, id).await)).await
+        self.read(transaction!(|sql| reads::timeline(sql, id).await))
+            .await
     }
 
     async fn add_note(&self, task: TaskId, note: Note, notes_max: usize) -> StoreResult<()> {
-        self.write(transaction!(|sql| notes::add_note(sql, task, &note, notes_max).await)).await
+        self.write(transaction!(|sql| notes::add_note(
+            sql, task, &note, notes_max
+        )
+        .await))
+            .await
     }
 
     async fn notes(&self, task: TaskId) -> StoreResult<Vec<Note>> {
-        self.read(transaction!(|sql| notes::notes(sql, task).await)).await
+        self.read(transaction!(|sql| notes::notes(sql, task).await))
+            .await
     }
 
     async fn notes_of_hiring(&self, hiring: HiringId, notes_max: usize) -> StoreResult<Vec<Note>> {
-        self.read(transaction!(|sql| notes::notes_of_hiring(sql, hiring, notes_max).await)).await
+        self.read(transaction!(|sql| notes::notes_of_hiring(
+            sql, hiring, notes_max
+        )
+        .await))
+            .await
     }
 
     async fn hiring(&self, id: HiringId) -> StoreResult<Hiring> {
-        self.read(transaction!(|sql| hirings::hiring(sql, id).await)).await
+        self.read(transaction!(|sql| hirings::hiring(sql, id).await))
+            .await
     }
 
     async fn hirings(&self, filter: HiringFilter, page: PageRequest) -> StoreResult<Page<Hiring>> {
-        self.read_list(transaction!(|sql| hirings::hirings(sql, &filter, &page).await)).await
+        self.read_list(transaction!(
+            |sql| hirings::hirings(sql, &filter, &page).await
+        ))
+        .await
     }
 
     async fn retry_hiring(&self, id: HiringId, task: Task) -> StoreResult<Hiring> {
         let task = Arc::new(task);
-        self.write_submission(task.clone(), transaction!(|sql| hirings::retry_hiring(sql, id, &task).await))
-            .await
+        self.write_submission(
+            task.clone(),
+            transaction!(|sql| hirings::retry_hiring(sql, id, &task).await),
+        )
+        .await
     }
 }

@@ -34,7 +34,8 @@ fn query(reader: Owner) -> String {
     // A cancellation is reported only to a provider that started the task or was notified of it.
     let known_since = "CASE WHEN EXISTS (SELECT 1 FROM timeline WHERE task = tasks.id AND event = 'task_started') THEN NULL ELSE
         (SELECT max(at) FROM timeline WHERE task = tasks.id AND event IN ('task_created', 'task_reassigned')) END";
-    let waiting = "tasks WHERE provider = ?1 AND status = 'pending' AND updated_at > ?2 ORDER BY id DESC";
+    let waiting =
+        "tasks WHERE provider = ?1 AND status = 'pending' AND updated_at > ?2 ORDER BY id DESC";
     let own_ended = "tasks WHERE client = ?1 AND ended_at > ?2 ORDER BY ended_at DESC";
     let withdrawn = "tasks WHERE provider = ?1 AND client <> ?1 AND status = 'cancelled' AND ended_at > ?2 ORDER BY ended_at DESC";
     let taken = "taken_tasks WHERE provider = ?1 AND at > ?2 ORDER BY at DESC";
@@ -58,8 +59,16 @@ fn query(reader: Owner) -> String {
 
 fn read_news(row: &mut Row<'_>) -> Result<TaskNews, Failure> {
     let (task, which, at) = (row.take()?, row.take()?, row.take::<Timestamp>()?);
-    let notice = Notice { task, change: Change::from_parts(which, at.unix_ms()) };
-    Ok(TaskNews { notice, at, ended_by: row.take()?, given_at: row.take()? })
+    let notice = Notice {
+        task,
+        change: Change::from_parts(which, at.unix_ms()),
+    };
+    Ok(TaskNews {
+        notice,
+        at,
+        ended_by: row.take()?,
+        given_at: row.take()?,
+    })
 }
 
 /// A reader's position, and the changes to its tasks since.
@@ -72,10 +81,16 @@ pub async fn news(
 ) -> Result<(Option<NoticeCursor>, Vec<TaskNews>), Failure> {
     let who = Value::from(id_of(reader));
     let read = |row: &mut Row<'_>| Ok(NoticeCursor::from_parts(row.take()?, row.take()?));
-    let of_nodes =
-        sql.many("SELECT until, notices FROM heard WHERE reader = ?1", std::slice::from_ref(&who), read);
+    let of_nodes = sql.many(
+        "SELECT until, notices FROM heard WHERE reader = ?1",
+        std::slice::from_ref(&who),
+        read,
+    );
     let heard = of_nodes.await?.into_iter().reduce(NoticeCursor::and);
-    let until = heard.as_ref().map_or(until, NoticeCursor::all_until).max(oldest);
+    let until = heard
+        .as_ref()
+        .map_or(until, NoticeCursor::all_until)
+        .max(oldest);
     let mut values = vec![who, until.into(), limit.into()];
     if matches!(reader, Owner::User(_)) {
         // The lowest possible id of a task created after `until`.
@@ -90,7 +105,12 @@ pub async fn note(sql: &Sql<'_>, node: &str, all: &[(Owner, NoticeCursor)]) -> R
     // All nodes lock in this order.
     all.sort_by_key(|(reader, _)| id_of(*reader));
     let row = |(reader, heard): &&(Owner, NoticeCursor)| {
-        Vec::from(values![id_of(*reader), node.to_owned(), heard.all_until(), heard.notices_to_bytes()])
+        Vec::from(values![
+            id_of(*reader),
+            node.to_owned(),
+            heard.all_until(),
+            heard.notices_to_bytes()
+        ])
     };
     let rows: Vec<_> = all.iter().map(row).collect();
     let insert = "INSERT INTO heard (reader, node, until, notices) VALUES (?1, ?2, ?3, ?4)
@@ -98,9 +118,18 @@ pub async fn note(sql: &Sql<'_>, node: &str, all: &[(Owner, NoticeCursor)]) -> R
     sql.each(insert, &rows).await?;
     let others: Vec<_> = all
         .iter()
-        .map(|(reader, heard)| Vec::from(values![id_of(*reader), heard.all_until().plus_ms(-OTHERS_KEPT_MS)]))
+        .map(|(reader, heard)| {
+            Vec::from(values![
+                id_of(*reader),
+                heard.all_until().plus_ms(-OTHERS_KEPT_MS)
+            ])
+        })
         .collect();
-    sql.each("DELETE FROM heard WHERE reader = ?1 AND until < ?2", &others).await?;
+    sql.each(
+        "DELETE FROM heard WHERE reader = ?1 AND until < ?2",
+        &others,
+    )
+    .await?;
     Ok(())
 }
 
@@ -113,11 +142,19 @@ impl NewsStore for SqlStore {
         oldest: Timestamp,
         limit: usize,
     ) -> StoreResult<(Option<NoticeCursor>, Vec<TaskNews>)> {
-        self.read(transaction!(|sql| news(sql, reader, until, oldest, limit).await)).await
+        self.read(transaction!(
+            |sql| news(sql, reader, until, oldest, limit).await
+        ))
+        .await
     }
 
-    async fn note_news_heard(&self, node: &str, heard: Vec<(Owner, NoticeCursor)>) -> StoreResult<()> {
+    async fn note_news_heard(
+        &self,
+        node: &str,
+        heard: Vec<(Owner, NoticeCursor)>,
+    ) -> StoreResult<()> {
         let node = node.to_owned();
-        self.write(transaction!(|sql| note(sql, &node, &heard).await)).await
+        self.write(transaction!(|sql| note(sql, &node, &heard).await))
+            .await
     }
 }

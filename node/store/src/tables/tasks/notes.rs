@@ -19,12 +19,27 @@ fn read_note(row: &mut Row<'_>) -> Result<Note, Failure> {
     })
 }
 
-pub async fn add_note(sql: &Sql<'_>, task: TaskId, note: &Note, notes_max: usize) -> Result<(), Failure> {
+pub async fn add_note(
+    sql: &Sql<'_>,
+    task: TaskId,
+    note: &Note,
+    notes_max: usize,
+) -> Result<(), Failure> {
     // Locked, so that concurrent inserts cannot exceed the limit.
-    if !sql.exists("SELECT 1 FROM tasks WHERE id = ?1 FOR NO KEY UPDATE", &values![task]).await? {
+    if !sql
+        .exists(
+            "SELECT 1 FROM tasks WHERE id = ?1 FOR NO KEY UPDATE",
+            &values![task],
+        )
+        .await?
+    {
         return Err(StoreError::NotFound.into());
     }
-    if sql.count("SELECT count(*) FROM notes WHERE task = ?1", &values![task]).await? >= notes_max as u64 {
+    if sql
+        .count("SELECT count(*) FROM notes WHERE task = ?1", &values![task])
+        .await?
+        >= notes_max as u64
+    {
         return Err(StoreError::LimitReached.into());
     }
     insert_note(sql, task, note).await
@@ -34,7 +49,11 @@ pub async fn insert_note(sql: &Sql<'_>, task: TaskId, note: &Note) -> Result<(),
     let columns = format!("{NOTE_COLUMNS}, task");
     let insert = format!("INSERT INTO notes ({columns}) VALUES ({})", marks(&columns));
     let (agent, user) = (note.from_agent_id, note.from_user_id);
-    sql.execute(&insert, &values![note.id, agent, user, &note.content, note.inserted_at, task]).await?;
+    sql.execute(
+        &insert,
+        &values![note.id, agent, user, &note.content, note.inserted_at, task],
+    )
+    .await?;
     Ok(())
 }
 
@@ -46,7 +65,12 @@ pub async fn notes(sql: &Sql<'_>, task: TaskId) -> Result<Vec<Note>, Failure> {
 /// The notes of a task and of the tasks that it continues, oldest first.
 pub async fn with_predecessors(sql: &Sql<'_>, task: &Task) -> Result<Vec<Note>, Failure> {
     let list = format!("SELECT {NOTE_COLUMNS} FROM notes WHERE task = ANY(?1) ORDER BY id");
-    sql.many(&list, &[Value::ids(task.earlier_tasks().chain([task.id]))], read_note).await
+    sql.many(
+        &list,
+        &[Value::ids(task.earlier_tasks().chain([task.id]))],
+        read_note,
+    )
+    .await
 }
 
 /// The newest notes of all tasks of a hiring.
@@ -59,7 +83,9 @@ pub async fn notes_of_hiring(
         "SELECT {NOTE_COLUMNS} FROM notes WHERE task IN (SELECT id FROM tasks WHERE hiring = ?1)
          ORDER BY id DESC LIMIT ?2"
     );
-    let mut newest = sql.many(&list, &values![hiring, notes_max], read_note).await?;
+    let mut newest = sql
+        .many(&list, &values![hiring, notes_max], read_note)
+        .await?;
     newest.reverse();
     Ok(newest)
 }

@@ -15,11 +15,21 @@ const PAGE_BYTES: usize = 8 * 1024 * 1024;
 
 /// A task by [`BRIEF`].
 pub async fn brief(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
-    sql.one(&format!("SELECT {} FROM tasks WHERE id = ?1", *BRIEF), &values![id], read_task).await
+    sql.one(
+        &format!("SELECT {} FROM tasks WHERE id = ?1", *BRIEF),
+        &values![id],
+        read_task,
+    )
+    .await
 }
 
 pub async fn without_input(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
-    sql.one(&format!("SELECT {} FROM tasks WHERE id = ?1", *WITHOUT_INPUT), &values![id], read_task).await
+    sql.one(
+        &format!("SELECT {} FROM tasks WHERE id = ?1", *WITHOUT_INPUT),
+        &values![id],
+        read_task,
+    )
+    .await
 }
 
 /// Reads the large tasks of a page, and ends it early once it is full.
@@ -35,18 +45,32 @@ pub async fn fill_page(sql: &Sql<'_>, mut page: Page<Task>) -> Result<Page<Task>
         if task.input_omitted {
             *task = self::task(sql, task.id).await?;
         }
-        bytes += task.input_bytes() + task.output.as_ref().map_or(0, |output| output.as_bytes().len());
+        bytes += task.input_bytes()
+            + task
+                .output
+                .as_ref()
+                .map_or(0, |output| output.as_bytes().len());
     }
     Ok(page)
 }
 
 pub async fn task(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
-    sql.one(&format!("SELECT {} FROM tasks WHERE id = ?1", *WHOLE), &values![id], read_task).await
+    sql.one(
+        &format!("SELECT {} FROM tasks WHERE id = ?1", *WHOLE),
+        &values![id],
+        read_task,
+    )
+    .await
 }
 
 /// The task created by the request with this idempotency key.
 pub async fn task_of_request(sql: &Sql<'_>, request: RequestHash) -> Result<Task, Failure> {
-    sql.one(&format!("SELECT {} FROM tasks WHERE request = ?1", *WHOLE), &values![&request], read_task).await
+    sql.one(
+        &format!("SELECT {} FROM tasks WHERE request = ?1", *WHOLE),
+        &values![&request],
+        read_task,
+    )
+    .await
 }
 
 /// Tasks, newest first.
@@ -57,12 +81,20 @@ pub async fn tasks(
     has_filter_indexes: bool,
 ) -> Result<Page<Task>, Failure> {
     let list = lists::tasks::filtered(TaskList::new(sql.dialect(), has_filter_indexes), filter);
-    fill_page(sql, listed(sql, &list, request, 0, read_task, |task| *task.id.as_bytes()).await?).await
+    fill_page(
+        sql,
+        listed(sql, &list, request, 0, read_task, |task| {
+            *task.id.as_bytes()
+        })
+        .await?,
+    )
+    .await
 }
 
 /// A task's events, oldest first.
 pub async fn timeline(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TimelineEntry>, Failure> {
-    let list = "SELECT at, event, agent, reason, message FROM timeline WHERE task = ?1 ORDER BY entry";
+    let list =
+        "SELECT at, event, agent, reason, message FROM timeline WHERE task = ?1 ORDER BY entry";
     let read = |row: &mut Row<'_>| {
         let mut entry = TimelineEntry {
             at: row.take()?,

@@ -38,7 +38,9 @@ pub fn current_query(task: &str) -> String {
 
 /// The retry that carries a task's work on. It may have been deleted since.
 pub async fn current(sql: &Sql<'_>, task: TaskId) -> Result<Option<TaskId>, Failure> {
-    let current: TaskId = sql.one(&current_query("?1::uuid"), &values![task], |row| row.take()).await?;
+    let current: TaskId = sql
+        .one(&current_query("?1::uuid"), &values![task], |row| row.take())
+        .await?;
     Ok(Some(current).filter(|current| *current != task))
 }
 
@@ -53,7 +55,10 @@ async fn successors(sql: &Sql<'_>, task: TaskId) -> Result<Vec<TaskId>, Failure>
 /// The task under which an ended task's events are stored, and the number of the last one that came before its retry.
 pub async fn events_of(sql: &Sql<'_>, task: TaskId) -> Result<(TaskId, u32), Failure> {
     let query = "SELECT last_event FROM retry_links WHERE task = ?1 AND last_event IS NOT NULL";
-    match sql.optional(query, &values![task], |row| row.take()).await? {
+    match sql
+        .optional(query, &values![task], |row| row.take())
+        .await?
+    {
         Some(last) => Ok((successors(sql, task).await?.pop().unwrap_or(task), last)),
         None => Ok((task, u32::MAX)),
     }
@@ -65,7 +70,12 @@ async fn lock_chain(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<Handover,
     loop {
         let lock = "SELECT ended_at IS NULL FROM tasks WHERE id = ?1 FOR NO KEY UPDATE";
         let is_fork = sql.one(lock, &values![locked], |row| row.take()).await?;
-        let handover = Handover { old, later: successors(sql, old).await?, new, is_fork };
+        let handover = Handover {
+            old,
+            later: successors(sql, old).await?,
+            new,
+            is_fork,
+        };
         if handover.holder() == locked {
             return Ok(handover);
         }
@@ -79,13 +89,25 @@ pub async fn add(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), Failure>
     let last_event = handover.give_events(sql).await?;
     let link = "INSERT INTO retry_links (retry, task, is_fork, last_event) VALUES (?1, ?2, ?3, ?4)";
     if handover.is_fork {
-        return sql.execute(link, &values![new, old, true, None::<u32>]).await.map(drop);
+        return sql
+            .execute(link, &values![new, old, true, None::<u32>])
+            .await
+            .map(drop);
     }
     let holder = handover.holder();
     // A link that is still there leads to a deleted retry.
-    sql.execute("DELETE FROM retry_links WHERE task = ?1 AND is_fork = false", &values![holder]).await?;
-    sql.execute(link, &values![new, holder, false, last_event]).await?;
-    sql.execute("UPDATE callbacks SET task = ?2 WHERE task = ?1", &values![holder, new]).await?;
+    sql.execute(
+        "DELETE FROM retry_links WHERE task = ?1 AND is_fork = false",
+        &values![holder],
+    )
+    .await?;
+    sql.execute(link, &values![new, holder, false, last_event])
+        .await?;
+    sql.execute(
+        "UPDATE callbacks SET task = ?2 WHERE task = ?1",
+        &values![holder, new],
+    )
+    .await?;
     // Lists leave out the tasks in this table, and older nodes follow its column `retry`.
     let mark = "INSERT INTO retried_tasks (task, retry) VALUES (?1, ?2) ON CONFLICT (task) DO UPDATE SET retry = excluded.retry";
     sql.execute(mark, &values![holder, new]).await.map(drop)
@@ -94,7 +116,12 @@ pub async fn add(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<(), Failure>
 /// Takes locked tasks that are about to be deleted out of their chains.
 pub async fn remove(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Failure> {
     let query = "SELECT retry FROM retry_links WHERE retry = ANY(?1) ORDER BY retry";
-    for retry in sql.many(query, &[Value::ids(tasks.iter().copied())], |row| row.take()).await? {
+    for retry in sql
+        .many(query, &[Value::ids(tasks.iter().copied())], |row| {
+            row.take()
+        })
+        .await?
+    {
         unlink(sql, retry).await?;
     }
     Ok(())
@@ -104,21 +131,38 @@ async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), Failure> {
     // The lock keeps rows from being handed to a task that another transaction is erasing.
     let query = "SELECT id, (SELECT is_fork FROM retry_links WHERE retry = ?1), coalesce(strpos(queue, '\"is_erased\":true'), 0) > 0
         FROM tasks WHERE id = (SELECT task FROM retry_links WHERE retry = ?1) FOR NO KEY UPDATE";
-    let read = |row: &mut Row<'_>| Ok((row.take::<TaskId>()?, row.take::<bool>()?, row.take::<bool>()?));
-    let Some((before, is_fork, is_erased)) = sql.optional(query, &values![retry], read).await? else {
+    let read = |row: &mut Row<'_>| {
+        Ok((
+            row.take::<TaskId>()?,
+            row.take::<bool>()?,
+            row.take::<bool>()?,
+        ))
+    };
+    let Some((before, is_fork, is_erased)) = sql.optional(query, &values![retry], read).await?
+    else {
         return Ok(());
     };
     let pair = values![before, retry];
-    sql.execute("UPDATE retry_links SET task = ?1 WHERE task = ?2 AND is_fork = true", &pair).await?;
+    sql.execute(
+        "UPDATE retry_links SET task = ?1 WHERE task = ?2 AND is_fork = true",
+        &pair,
+    )
+    .await?;
     if let Some(next) = successors(sql, retry).await?.first() {
-        sql.execute("DELETE FROM retry_links WHERE retry = ?1", &values![*next]).await?;
-        sql.execute("UPDATE retry_links SET retry = ?2 WHERE retry = ?1", &values![retry, *next]).await?;
+        sql.execute("DELETE FROM retry_links WHERE retry = ?1", &values![*next])
+            .await?;
+        sql.execute(
+            "UPDATE retry_links SET retry = ?2 WHERE retry = ?1",
+            &values![retry, *next],
+        )
+        .await?;
     } else if !is_fork && !is_erased {
         // The link stays, so that a retry without `from` does not repeat the deleted task's steps.
         let restore = "UPDATE task_events SET task = ?1, withheld_from = nullif(withheld_from, ?2)
             WHERE task = ?2 AND number <= (SELECT last_event FROM retry_links WHERE retry = ?2)";
         sql.execute(restore, &pair).await?;
-        sql.execute("UPDATE callbacks SET task = ?1 WHERE task = ?2", &pair).await?;
+        sql.execute("UPDATE callbacks SET task = ?1 WHERE task = ?2", &pair)
+            .await?;
     }
     Ok(())
 }

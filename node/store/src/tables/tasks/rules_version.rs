@@ -10,5 +10,9 @@ pub const VERSION: &str = "coalesce((SELECT max(version) FROM rule_sets), (SELEC
 
 /// Fails with `Conflict` if the rules have changed since the batch's copy.
 pub fn check_version(stored: i64, known: i64) -> Result<(), Failure> {
-    if stored == known { Ok(()) } else { Err(StoreError::Conflict.into()) }
+    if stored == known {
+        Ok(())
+    } else {
+        Err(StoreError::Conflict.into())
+    }
 }

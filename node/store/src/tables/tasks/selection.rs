@@ -23,12 +23,19 @@ fn first_id_at(at: Timestamp) -> Value<'static> {
 pub fn has_tag(table: &str, name: &str, value: &str, bind: Bind<'_>) -> String {
     match name {
         tags::CAPABILITY => {
-            let [given, lower] = [value.to_owned(), value.to_lowercase()].map(|form| bind(form.into()));
+            let [given, lower] =
+                [value.to_owned(), value.to_lowercase()].map(|form| bind(form.into()));
             format!("({table}.capability = {given} OR lower({table}.capability) = {lower})")
         }
-        tags::USER => format!("{table}.external_client = {}", bind(value.to_owned().into())),
+        tags::USER => format!(
+            "{table}.external_client = {}",
+            bind(value.to_owned().into())
+        ),
         tags::CONVERSATION => {
-            format!("{table}.conversation = {}", bind(value.parse::<ConversationId>().ok().into()))
+            format!(
+                "{table}.conversation = {}",
+                bind(value.parse::<ConversationId>().ok().into())
+            )
         }
         _ => format!(
             "(SELECT 1 FROM task_tags WHERE tag = {} AND task = {table}.id) IS NOT NULL",
@@ -39,13 +46,23 @@ pub fn has_tag(table: &str, name: &str, value: &str, bind: Bind<'_>) -> String {
 
 /// The tags that a selection asks for, with those for errors.
 pub fn tags_of(selection: &Selection) -> impl Iterator<Item = (&str, &str)> {
-    let errors = [(tags::ERROR_TYPE, &selection.error_type), (tags::FAILED_STEP, &selection.failed_step)];
-    selection.tags.iter().chain(errors.into_iter().filter_map(|(name, text)| Some((name, text.as_deref()?))))
+    let errors = [
+        (tags::ERROR_TYPE, &selection.error_type),
+        (tags::FAILED_STEP, &selection.failed_step),
+    ];
+    selection.tags.iter().chain(
+        errors
+            .into_iter()
+            .filter_map(|(name, text)| Some((name, text.as_deref()?))),
+    )
 }
 
 /// The conditions on the column with the tasks' ids.
 pub fn bounds(id: &str, selection: &Selection, bind: Bind<'_>) -> Vec<String> {
-    let bounds = [(">=", selection.created_after), ("<", selection.created_before)];
+    let bounds = [
+        (">=", selection.created_after),
+        ("<", selection.created_before),
+    ];
     bounds
         .into_iter()
         .filter_map(|(sign, at)| Some(format!("{id} {sign} {}", bind(first_id_at(at?)))))
@@ -54,8 +71,9 @@ pub fn bounds(id: &str, selection: &Selection, bind: Bind<'_>) -> Vec<String> {
 
 /// The conditions on the tasks in `table`.
 pub fn conditions(table: &str, selection: &Selection, bind: Bind<'_>) -> Vec<String> {
-    let mut all: Vec<String> =
-        tags_of(selection).map(|(name, value)| has_tag(table, name, value, bind)).collect();
+    let mut all: Vec<String> = tags_of(selection)
+        .map(|(name, value)| has_tag(table, name, value, bind))
+        .collect();
     all.extend(bounds(&format!("{table}.id"), selection, bind));
     all
 }
@@ -75,7 +93,9 @@ pub fn awaits_retry(table: &str) -> String {
 /// The condition that a task in `table` may have an open question for its owner. It looks for text in the task's record.
 pub fn asks_owner(table: &str, bind: Bind<'_>) -> String {
     let for_owner = bind(r#""to":"owner""#.to_owned().into());
-    format!("{table}.status IN ('pending', 'in_progress') AND strpos({table}.queue, {for_owner}) > 0")
+    format!(
+        "{table}.status IN ('pending', 'in_progress') AND strpos({table}.queue, {for_owner}) > 0"
+    )
 }
 
 /// The condition that spares cleanups in a bulk cancellation, which would otherwise end those that it has just caused.
@@ -93,8 +113,14 @@ pub fn admits(table: &str, action: &Action, bind: Bind<'_>) -> String {
         Action::Cancel => is_open,
         Action::Answer(answer) => {
             // How an `OpenQuestion` begins in the task's record.
-            let open = format!("{{\"question\":{{\"id\":{},", Json::of(&answer.question).as_str());
-            format!("{is_open} AND strpos({table}.queue, {}) > 0", bind(open.into()))
+            let open = format!(
+                "{{\"question\":{{\"id\":{},",
+                Json::of(&answer.question).as_str()
+            );
+            format!(
+                "{is_open} AND strpos({table}.queue, {}) > 0",
+                bind(open.into())
+            )
         }
     }
 }

@@ -43,7 +43,8 @@ pub async fn left_alone(
         AND coalesce(a.last_seen_at, 0) < ?2
             AND NOT EXISTS (SELECT 1 FROM stalls s WHERE s.task = t.id AND s.provider = t.provider)
         ORDER BY t.id LIMIT ?3";
-    sql.many(list, &values![from(after), before, limit, NOBODY], read).await
+    sql.many(list, &values![from(after), before, limit, NOBODY], read)
+        .await
 }
 
 /// Tasks marked as stalled.
@@ -59,8 +60,17 @@ pub async fn noted(
 }
 
 /// Marks a task as stalled, once per provider.
-pub async fn note(sql: &Sql<'_>, stall: UnattendedTask, now: Timestamp) -> Result<Option<Task>, Failure> {
-    let UnattendedTask { task, provider, since, chunks } = stall;
+pub async fn note(
+    sql: &Sql<'_>,
+    stall: UnattendedTask,
+    now: Timestamp,
+) -> Result<Option<Task>, Failure> {
+    let UnattendedTask {
+        task,
+        provider,
+        since,
+        chunks,
+    } = stall;
     // The lock makes a concurrent finish or reassignment wait, and then see the mark.
     let open = "SELECT 1 FROM tasks WHERE id = ?1 AND provider = ?2 AND status IN ('pending', 'in_progress')
         FOR NO KEY UPDATE";
@@ -70,7 +80,11 @@ pub async fn note(sql: &Sql<'_>, stall: UnattendedTask, now: Timestamp) -> Resul
     let insert = "INSERT INTO stalls (task, provider, since, chunks) VALUES (?1, ?2, ?3, ?4)
         ON CONFLICT (task) DO UPDATE SET provider = excluded.provider, since = excluded.since, chunks = excluded.chunks
         WHERE stalls.provider <> excluded.provider";
-    if sql.execute(insert, &values![task, provider, since, chunks]).await? == 0 {
+    if sql
+        .execute(insert, &values![task, provider, since, chunks])
+        .await?
+        == 0
+    {
         return Ok(None);
     }
     let task = reads::brief(sql, task).await?;
@@ -81,7 +95,9 @@ pub async fn note(sql: &Sql<'_>, stall: UnattendedTask, now: Timestamp) -> Resul
 /// Clears the mark.
 pub async fn end(sql: &Sql<'_>, id: TaskId, now: Timestamp) -> Result<Option<Task>, Failure> {
     let delete = "DELETE FROM stalls WHERE task = ?1 RETURNING since";
-    let Some(since) = sql.optional(delete, &values![id], |row| row.take()).await? else { return Ok(None) };
+    let Some(since) = sql.optional(delete, &values![id], |row| row.take()).await? else {
+        return Ok(None);
+    };
     let task = reads::brief(sql, id).await?;
     if task.status.is_final() {
         return Ok(None);
@@ -92,7 +108,12 @@ pub async fn end(sql: &Sql<'_>, id: TaskId, now: Timestamp) -> Result<Option<Tas
 
 /// When a task stalled.
 pub async fn since(sql: &Sql<'_>, task: TaskId) -> Result<Option<Timestamp>, Failure> {
-    sql.optional("SELECT since FROM stalls WHERE task = ?1", &values![task], |row| row.take()).await
+    sql.optional(
+        "SELECT since FROM stalls WHERE task = ?1",
+        &values![task],
+        |row| row.take(),
+    )
+    .await
 }
 
 #[async_trait]
@@ -103,22 +124,33 @@ impl StallStore for SqlStore {
         after: Option<TaskId>,
         limit: usize,
     ) -> StoreResult<Vec<UnattendedTask>> {
-        self.read(transaction!(|sql| left_alone(sql, before, after, limit).await)).await
+        self.read(transaction!(
+            |sql| left_alone(sql, before, after, limit).await
+        ))
+        .await
     }
 
-    async fn stalls(&self, after: Option<TaskId>, limit: usize) -> StoreResult<Vec<UnattendedTask>> {
-        self.read(transaction!(|sql| noted(sql, after, limit).await)).await
+    async fn stalls(
+        &self,
+        after: Option<TaskId>,
+        limit: usize,
+    ) -> StoreResult<Vec<UnattendedTask>> {
+        self.read(transaction!(|sql| noted(sql, after, limit).await))
+            .await
     }
 
     async fn note_stall(&self, stall: UnattendedTask, now: Timestamp) -> StoreResult<Option<Task>> {
-        self.write(transaction!(|sql| note(sql, stall, now).await)).await
+        self.write(transaction!(|sql| note(sql, stall, now).await))
+            .await
     }
 
     async fn end_stall(&self, task: TaskId, now: Timestamp) -> StoreResult<Option<Task>> {
-        self.write(transaction!(|sql| end(sql, task, now).await)).await
+        self.write(transaction!(|sql| end(sql, task, now).await))
+            .await
     }
 
     async fn stalled_since(&self, task: TaskId) -> StoreResult<Option<Timestamp>> {
-        self.read_shared(transaction!(|sql| since(sql, task).await)).await
+        self.read_shared(transaction!(|sql| since(sql, task).await))
+            .await
     }
 }

@@ -5,7 +5,9 @@ pub(super) mod outcomes;
 pub mod retry;
 
 use async_trait::async_trait;
-use muster_actors::ports::store::{Page, PageRequest, StepList, StepSelection, StepStore, StoreResult};
+use muster_actors::ports::store::{
+    Page, PageRequest, StepList, StepSelection, StepStore, StoreResult,
+};
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::step_records::log::LogLine;
 use muster_protocol::step_records::record::{RecordPage, StepKind, StepRecord, StepStatus};
@@ -52,7 +54,10 @@ fn read_outline(row: &mut Row<'_>) -> Result<StepRecord, Failure> {
 fn read_with_error(row: &mut Row<'_>) -> Result<StepRecord, Failure> {
     let outline = read_outline(row)?;
     let damage = Damage::of("steps", row.take()?);
-    Ok(StepRecord { error: row.cell()?.json_or(SUBSTITUTE, damage), ..outline })
+    Ok(StepRecord {
+        error: row.cell()?.json_or(SUBSTITUTE, damage),
+        ..outline
+    })
 }
 
 /// Reads [`OUTLINE`], `task` and [`DOCUMENTS`].
@@ -72,12 +77,24 @@ fn read_whole(row: &mut Row<'_>) -> Result<StepRecord, Failure> {
     })
 }
 
-async fn page(sql: &Sql<'_>, task: TaskId, from: u32, only_waiting: bool) -> Result<RecordPage, Failure> {
-    let wanted = if only_waiting { "task = ?1 AND status = 'waiting'" } else { "task = ?1" };
-    let sizes =
-        format!("SELECT number, bytes FROM steps WHERE {wanted} AND number >= ?2 ORDER BY number LIMIT ?3");
+async fn page(
+    sql: &Sql<'_>,
+    task: TaskId,
+    from: u32,
+    only_waiting: bool,
+) -> Result<RecordPage, Failure> {
+    let wanted = if only_waiting {
+        "task = ?1 AND status = 'waiting'"
+    } else {
+        "task = ?1"
+    };
+    let sizes = format!(
+        "SELECT number, bytes FROM steps WHERE {wanted} AND number >= ?2 ORDER BY number LIMIT ?3"
+    );
     let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
-    let sizes: Vec<(u32, usize)> = sql.many(&sizes, &values![task, from, PAGE_RECORDS_MAX + 1], read).await?;
+    let sizes: Vec<(u32, usize)> = sql
+        .many(&sizes, &values![task, from, PAGE_RECORDS_MAX + 1], read)
+        .await?;
     let (mut count, mut bytes) = (0, 0);
     while count < sizes.len().min(PAGE_RECORDS_MAX) && bytes < PAGE_BYTES {
         bytes += sizes[count].1;
@@ -87,7 +104,9 @@ async fn page(sql: &Sql<'_>, task: TaskId, from: u32, only_waiting: bool) -> Res
     let list = format!(
         "SELECT {OUTLINE}, task, {DOCUMENTS} FROM steps WHERE {wanted} AND number >= ?2 ORDER BY number LIMIT ?3"
     );
-    let records = sql.many(&list, &values![task, from, count], read_whole).await?;
+    let records = sql
+        .many(&list, &values![task, from, count], read_whole)
+        .await?;
     Box::pin(outcomes::add(sql, task, records, next)).await
 }
 
@@ -99,11 +118,18 @@ async fn list(sql: &Sql<'_>, task: TaskId, selection: StepSelection) -> Result<S
     };
     let records = match selection {
         StepSelection::From { number, limit } => {
-            sql.many(&select("", ""), &values![task, number.max(1), limit], read_with_error).await?
+            sql.many(
+                &select("", ""),
+                &values![task, number.max(1), limit],
+                read_with_error,
+            )
+            .await?
         }
         StepSelection::Notable { limit } => {
             let asked = values![task, 1_u32, limit];
-            let mut records = sql.many(&select("", "DESC"), &asked, read_with_error).await?;
+            let mut records = sql
+                .many(&select("", "DESC"), &asked, read_with_error)
+                .await?;
             if records.len() == limit {
                 let notable = select("AND (status = 'failed' OR left_behind = true)", "DESC");
                 records.extend(sql.many(&notable, &asked, read_with_error).await?);
@@ -116,9 +142,16 @@ async fn list(sql: &Sql<'_>, task: TaskId, selection: StepSelection) -> Result<S
     if records.is_empty() && matches!(selection, StepSelection::Notable { .. }) {
         return Ok(StepList::default());
     }
-    let total =
-        sql.count("SELECT count(*) FROM steps WHERE task = ?1 AND number > 0", &values![task]).await?;
-    Ok(StepList { steps: outcomes::of_children(sql, task, records).await?, total })
+    let total = sql
+        .count(
+            "SELECT count(*) FROM steps WHERE task = ?1 AND number > 0",
+            &values![task],
+        )
+        .await?;
+    Ok(StepList {
+        steps: outcomes::of_children(sql, task, records).await?,
+        total,
+    })
 }
 
 async fn log_lines(
@@ -131,7 +164,12 @@ async fn log_lines(
     let read = |row: &mut Row<'_>| {
         Ok((
             row.take()?,
-            LogLine { at: row.take()?, level: row.take()?, step: row.take()?, message: row.take()? },
+            LogLine {
+                at: row.take()?,
+                level: row.take()?,
+                step: row.take()?,
+                message: row.take()?,
+            },
         ))
     };
     sql.many(list, &values![task, key.map(hash_of)], read).await
@@ -149,10 +187,17 @@ async fn parked(
             ORDER BY w.id DESC LIMIT ?4)) ORDER BY id DESC",
         *WITHOUT_INPUT
     );
-    let asked = values![agent.to_string(), owner, before(request), page_rows(request)];
+    let asked = values![
+        agent.to_string(),
+        owner,
+        before(request),
+        page_rows(request)
+    ];
     let tasks = sql.many(&list, &asked, read_task).await?;
     let total = tasks.len().min(request.limit) as u64;
-    Ok(pages::page(tasks, request.limit, total, |task| *task.id.as_bytes()))
+    Ok(pages::page(tasks, request.limit, total, |task| {
+        *task.id.as_bytes()
+    }))
 }
 
 #[async_trait]
@@ -163,52 +208,78 @@ impl StepStore for SqlStore {
         owner: Option<UserId>,
         page: PageRequest,
     ) -> StoreResult<Page<Task>> {
-        self.read(transaction!(|sql| parked(sql, agent, owner, &page).await)).await
+        self.read(transaction!(|sql| parked(sql, agent, owner, &page).await))
+            .await
     }
 
-    async fn step_records(&self, task: TaskId, from: u32, only_waiting: bool) -> StoreResult<RecordPage> {
-        self.read(transaction!(|sql| page(sql, task, from, only_waiting).await)).await
+    async fn step_records(
+        &self,
+        task: TaskId,
+        from: u32,
+        only_waiting: bool,
+    ) -> StoreResult<RecordPage> {
+        self.read(transaction!(|sql| page(sql, task, from, only_waiting).await))
+            .await
     }
 
     async fn step_record(&self, task: TaskId, number: u32) -> StoreResult<StepRecord> {
-        let query = format!("SELECT {OUTLINE}, task, {DOCUMENTS} FROM steps WHERE task = ?1 AND number = ?2");
-        self.read(transaction!(|sql| sql.one(&query, &values![task, number], read_whole).await)).await
+        let query = format!(
+            "SELECT {OUTLINE}, task, {DOCUMENTS} FROM steps WHERE task = ?1 AND number = ?2"
+        );
+        self.read(transaction!(|sql| sql
+            .one(&query, &values![task, number], read_whole)
+            .await))
+            .await
     }
 
     async fn steps(&self, task: TaskId, selection: StepSelection) -> StoreResult<StepList> {
-        self.read(transaction!(|sql| list(sql, task, selection).await)).await
+        self.read(transaction!(|sql| list(sql, task, selection).await))
+            .await
     }
 
     async fn step_outlines(&self, task: TaskId) -> StoreResult<Vec<StepRecord>> {
         let query = format!("SELECT {OUTLINE}, key FROM steps WHERE task = ?1 ORDER BY number");
         let read = |row: &mut Row<'_>| {
             let outline = read_outline(row)?;
-            Ok(StepRecord { key: row.take()?, ..outline })
+            Ok(StepRecord {
+                key: row.take()?,
+                ..outline
+            })
         };
-        self.read(transaction!(|sql| sql.many(&query, &values![task], read).await)).await
+        self.read(transaction!(|sql| sql
+            .many(&query, &values![task], read)
+            .await))
+            .await
     }
 
     async fn step_bytes(&self, task: TaskId) -> StoreResult<usize> {
         let query = "SELECT coalesce(sum(bytes), 0)::bigint FROM steps WHERE task = ?1";
-        self.read_shared(transaction!(|sql| sql.one(query, &values![task], |row| row.take()).await)).await
+        self.read_shared(transaction!(|sql| sql
+            .one(query, &values![task], |row| row.take())
+            .await))
+            .await
     }
 
     async fn cleanups(&self, task: TaskId) -> StoreResult<Vec<CleanupView>> {
-        self.read(transaction!(|sql| cleanups::list(sql, task).await)).await
+        self.read(transaction!(|sql| cleanups::list(sql, task).await))
+            .await
     }
 
     async fn cleanup_totals(&self, task: TaskId, id: CleanupId) -> StoreResult<CleanupTotals> {
-        self.read_shared(transaction!(|sql| cleanups::totals(sql, task, id).await)).await
+        self.read_shared(transaction!(|sql| cleanups::totals(sql, task, id).await))
+            .await
     }
 
     async fn current_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
-        self.read(transaction!(|sql| retries::current(sql, task).await)).await
+        self.read(transaction!(|sql| retries::current(sql, task).await))
+            .await
     }
 
     async fn former_child(&self, task: TaskId, number: u32) -> StoreResult<Option<TaskId>> {
-        let query =
-            "SELECT former_child FROM steps WHERE task = ?1 AND number = ?2 AND former_child IS NOT NULL";
-        self.read(transaction!(|sql| sql.optional(query, &values![task, number], |row| row.take()).await))
+        let query = "SELECT former_child FROM steps WHERE task = ?1 AND number = ?2 AND former_child IS NOT NULL";
+        self.read(transaction!(|sql| sql
+            .optional(query, &values![task, number], |row| row.take())
+            .await))
             .await
     }
 
@@ -221,10 +292,21 @@ impl StepStore for SqlStore {
     }
 
     async fn is_kept_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool> {
-        self.read(transaction!(|sql| outcomes::is_kept_child(sql, child, worker).await)).await
+        self.read(transaction!(|sql| outcomes::is_kept_child(
+            sql, child, worker
+        )
+        .await))
+            .await
     }
 
-    async fn log_lines(&self, task: TaskId, key: Option<String>) -> StoreResult<Vec<(AgentId, LogLine)>> {
-        self.read(transaction!(|sql| log_lines(sql, task, key.as_deref()).await)).await
+    async fn log_lines(
+        &self,
+        task: TaskId,
+        key: Option<String>,
+    ) -> StoreResult<Vec<(AgentId, LogLine)>> {
+        self.read(transaction!(
+            |sql| log_lines(sql, task, key.as_deref()).await
+        ))
+        .await
     }
 }

@@ -37,16 +37,24 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
     let mut parts = Vec::new();
     for effect in &job.effects {
         match (effect, &mut job.subject) {
-            (Effect::Part(new), _) => {
-                parts.push(Vec::from(values![job.id, new.number, new.attempt, &new.part, new.answered_at]))
-            }
+            (Effect::Part(new), _) => parts.push(Vec::from(values![
+                job.id,
+                new.number,
+                new.attempt,
+                &new.part,
+                new.answered_at
+            ])),
             (Effect::Checkpoint(new), _) => checkpoints::save(sql, job.id, new, now).await?,
             // Drop what the worker has saved, or a client could read it by reassigning the task to an agent of its own.
             (Effect::Reassigned { .. }, subject) => {
                 let keeps_steps = matches!(subject, Subject::Task(task) if task.queue.as_ref().is_some_and(|record| record.recorded.is_some()));
                 let saved = ["worker_checkpoints", "turn_states"];
                 for table in saved.into_iter().chain((!keeps_steps).then_some("steps")) {
-                    sql.execute(&format!("DELETE FROM {table} WHERE task = ?1"), &values![job.id]).await?;
+                    sql.execute(
+                        &format!("DELETE FROM {table} WHERE task = ?1"),
+                        &values![job.id],
+                    )
+                    .await?;
                 }
             }
             (Effect::Noted(note), _) => notes::insert_note(sql, job.id, note).await?,
@@ -56,15 +64,15 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Fa
             _ => {}
         }
     }
-    let insert =
-        "INSERT INTO server_parts (task, number, attempt, part, answered_at) VALUES (?1, ?2, ?3, ?4, ?5)";
+    let insert = "INSERT INTO server_parts (task, number, attempt, part, answered_at) VALUES (?1, ?2, ?3, ?4, ?5)";
     sql.defer_each(insert, &parts).await?;
     if job.work.waits.parts > 0 && job.has_just_ended() {
         if job.work.waits.count > 0 && job.work.status() != TaskStatus::Completed {
             Box::pin(steps::outcomes::keep_answers(sql, job)).await?;
         }
         job.last_seq = Some(append_remaining(sql, job.id, job.work.waits.parts, now).await?);
-        sql.execute("DELETE FROM server_parts WHERE task = ?1", &values![job.id]).await?;
+        sql.execute("DELETE FROM server_parts WHERE task = ?1", &values![job.id])
+            .await?;
     }
     Ok(())
 }
@@ -75,19 +83,40 @@ async fn replace_options(sql: &Sql<'_>, task: &mut Task, options: &Json) -> Resu
     if damage::is_lost(&stored.input) {
         return Ok(());
     }
-    let input = Json::of(&TurnInput { options: Some(options.clone()), ..TurnInput::of_task(&stored) });
-    sql.execute("UPDATE tasks SET input = ?2 WHERE id = ?1", &values![task.id, &input]).await?;
+    let input = Json::of(&TurnInput {
+        options: Some(options.clone()),
+        ..TurnInput::of_task(&stored)
+    });
+    sql.execute(
+        "UPDATE tasks SET input = ?2 WHERE id = ?1",
+        &values![task.id, &input],
+    )
+    .await?;
     task.input_omitted = input.as_bytes().len() > REPEATED_INPUT_BYTES_MAX;
-    task.input = if task.input_omitted { Json::null() } else { input };
+    task.input = if task.input_omitted {
+        Json::null()
+    } else {
+        input
+    };
     Ok(())
 }
 
 /// Appends the server's parts that no owner has, since an ended stream gets no owner any more. Returns its last seq.
-async fn append_remaining(sql: &Sql<'_>, task: TaskId, count: u32, now: Timestamp) -> Result<u64, Failure> {
+async fn append_remaining(
+    sql: &Sql<'_>,
+    task: TaskId,
+    count: u32,
+    now: Timestamp,
+) -> Result<u64, Failure> {
     let begin = "INSERT INTO streams (task, epoch, first_seq, last_seq) VALUES (?1, 0, 1, 0) ON CONFLICT (task) DO NOTHING";
     sql.execute(begin, &values![task]).await?;
-    let last_seq = streams::lock(sql, task).await?.map_or(0, |head| head.last_seq);
-    if !streams::seqs_of_keys(sql, task, &[ServerPart::key(count)]).await?.is_empty() {
+    let last_seq = streams::lock(sql, task)
+        .await?
+        .map_or(0, |head| head.last_seq);
+    if !streams::seqs_of_keys(sql, task, &[ServerPart::key(count)])
+        .await?
+        .is_empty()
+    {
         return Ok(last_seq);
     }
     let mut summary = Summary::default();
@@ -98,8 +127,16 @@ async fn append_remaining(sql: &Sql<'_>, task: TaskId, count: u32, now: Timestam
         let chunk = log.append(part.into_chunk(0), now);
         rows::insert(sql, &[(task, &chunk)]).await?;
     }
-    sql.execute("UPDATE streams SET last_seq = ?2 WHERE task = ?1", &values![task, log.last_seq()]).await?;
-    sql.execute("UPDATE tasks SET has_chunks = true WHERE id = ?1", &values![task]).await?;
+    sql.execute(
+        "UPDATE streams SET last_seq = ?2 WHERE task = ?1",
+        &values![task, log.last_seq()],
+    )
+    .await?;
+    sql.execute(
+        "UPDATE tasks SET has_chunks = true WHERE id = ?1",
+        &values![task],
+    )
+    .await?;
     Ok(log.last_seq())
 }
 
@@ -122,9 +159,17 @@ async fn server_parts(sql: &Sql<'_>, task: TaskId, after: u32) -> Result<Vec<Ser
 pub async fn last_seq(sql: &Sql<'_>, task: TaskId, count: u32) -> Result<u64, Failure> {
     /// Only the newest can be missing, while a task may sleep any number of times.
     const MISSING_MAX: usize = 4_096;
-    let keys: Vec<_> = (1..=count).rev().take(MISSING_MAX).map(ServerPart::key).collect();
+    let keys: Vec<_> = (1..=count)
+        .rev()
+        .take(MISSING_MAX)
+        .map(ServerPart::key)
+        .collect();
     let log = Log::open(sql, task).await?;
-    let appended = if keys.is_empty() { 0 } else { Box::pin(log.seqs_of_keys(sql, &keys)).await?.len() };
+    let appended = if keys.is_empty() {
+        0
+    } else {
+        Box::pin(log.seqs_of_keys(sql, &keys)).await?.len()
+    };
     Ok(log.last_seq() + (keys.len() - appended) as u64)
 }
 
@@ -139,9 +184,18 @@ pub async fn checkpoint(sql: &Sql<'_>, task: TaskId) -> Result<Option<Checkpoint
     }
 }
 
-async fn children_among(sql: &Sql<'_>, parent: TaskId, tasks: &[TaskId]) -> Result<Vec<TaskId>, Failure> {
+async fn children_among(
+    sql: &Sql<'_>,
+    parent: TaskId,
+    tasks: &[TaskId],
+) -> Result<Vec<TaskId>, Failure> {
     let list = "SELECT id FROM tasks WHERE parent = ?1 AND id = ANY(?2)";
-    sql.many(list, &[parent.into(), Value::ids(tasks.iter().copied())], |row| row.take()).await
+    sql.many(
+        list,
+        &[parent.into(), Value::ids(tasks.iter().copied())],
+        |row| row.take(),
+    )
+    .await
 }
 
 /// The search stops at a running task, because its own worker asks about the tasks below it.
@@ -152,25 +206,46 @@ async fn queued_children(sql: &Sql<'_>, parent: TaskId) -> Result<QueuedChildren
             FROM tree JOIN tasks c ON c.parent = tree.id WHERE tree.phase = 'parked' AND c.ended_at IS NULL)
         SELECT DISTINCT child, phase = 'limited' FROM tree
         WHERE phase = 'queued' OR phase = 'limited' AND EXISTS (SELECT 1 FROM rule_claims WHERE task = ?1)";
-    let found: Vec<(TaskId, bool)> =
-        sql.many(list, &values![parent], |row| Ok((row.take()?, row.take()?))).await?;
+    let found: Vec<(TaskId, bool)> = sql
+        .many(list, &values![parent], |row| Ok((row.take()?, row.take()?)))
+        .await?;
     let mut queued = QueuedChildren::default();
     for (child, is_limited) in found {
-        if is_limited { &mut queued.for_rule } else { &mut queued.for_worker }.push(child);
+        if is_limited {
+            &mut queued.for_rule
+        } else {
+            &mut queued.for_worker
+        }
+        .push(child);
     }
     Ok(queued)
 }
 
 /// The children of the tasks that a retry continues count as its own.
-async fn open_descendants(sql: &Sql<'_>, root: TaskId, limit: usize) -> Result<Vec<TaskId>, Failure> {
+async fn open_descendants(
+    sql: &Sql<'_>,
+    root: TaskId,
+    limit: usize,
+) -> Result<Vec<TaskId>, Failure> {
     let stored = reads::without_input(sql, root).await?;
     let list = "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE parent = ANY(?1)
             UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id)
         SELECT id FROM tree WHERE ended_at IS NULL LIMIT ?2";
-    sql.many(list, &[Value::ids(stored.predecessors().chain([root])), limit.into()], |row| row.take()).await
+    sql.many(
+        list,
+        &[
+            Value::ids(stored.predecessors().chain([root])),
+            limit.into(),
+        ],
+        |row| row.take(),
+    )
+    .await
 }
 
-async fn separately_retried_descendant(sql: &Sql<'_>, root: TaskId) -> Result<Option<TaskId>, Failure> {
+async fn separately_retried_descendant(
+    sql: &Sql<'_>,
+    root: TaskId,
+) -> Result<Option<TaskId>, Failure> {
     let stored = reads::without_input(sql, root).await?;
     // The end of a task that has not completed marks all of its open children as cancelled, so any other has joined it since.
     let query = "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ANY(?1)
@@ -180,35 +255,58 @@ async fn separately_retried_descendant(sql: &Sql<'_>, root: TaskId) -> Result<Op
         WHERE ended_at IS NULL AND (SELECT strpos(queue, 'retry_of') FROM tasks WHERE tasks.id = tree.id) > 0";
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
-        Ok(damaged::work(row.cell()?, id)?.cancellation.is_none().then_some(id))
+        Ok(damaged::work(row.cell()?, id)?
+            .cancellation
+            .is_none()
+            .then_some(id))
     };
-    let found = sql.many(query, &[Value::ids(stored.predecessors().chain([root]))], read).await?;
+    let found = sql
+        .many(
+            query,
+            &[Value::ids(stored.predecessors().chain([root]))],
+            read,
+        )
+        .await?;
     Ok(found.into_iter().flatten().next())
 }
 
 #[async_trait]
 impl WaitStore for SqlStore {
     async fn queued_children(&self, parent: TaskId) -> StoreResult<QueuedChildren> {
-        self.read(transaction!(|sql| queued_children(sql, parent).await)).await
+        self.read(transaction!(|sql| queued_children(sql, parent).await))
+            .await
     }
 
     async fn open_descendants(&self, task: TaskId, limit: usize) -> StoreResult<Vec<TaskId>> {
-        self.read(transaction!(|sql| open_descendants(sql, task, limit).await)).await
+        self.read(transaction!(|sql| open_descendants(sql, task, limit).await))
+            .await
     }
 
     async fn separately_retried_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>> {
-        self.read(transaction!(|sql| separately_retried_descendant(sql, task).await)).await
+        self.read(transaction!(
+            |sql| separately_retried_descendant(sql, task).await
+        ))
+        .await
     }
 
-    async fn open_children_in(&self, conversation: ConversationId, limit: usize) -> StoreResult<Vec<TaskId>> {
+    async fn open_children_in(
+        &self,
+        conversation: ConversationId,
+        limit: usize,
+    ) -> StoreResult<Vec<TaskId>> {
         let list = "SELECT id FROM tasks WHERE conversation = ?1 AND parent IS NOT NULL AND ended_at IS NULL LIMIT ?2";
-        self.read(transaction!(|sql| sql.many(list, &values![conversation, limit], |row| row.take()).await))
+        self.read(transaction!(|sql| sql
+            .many(list, &values![conversation, limit], |row| row.take())
+            .await))
             .await
     }
 
     async fn message_id_of_turn(&self, task: TaskId) -> StoreResult<Option<String>> {
         let query = "SELECT message_id FROM turns WHERE task = ?1";
-        self.read(transaction!(|sql| sql.one(query, &values![task], |row| row.take()).await)).await
+        self.read(transaction!(|sql| sql
+            .one(query, &values![task], |row| row.take())
+            .await))
+            .await
     }
 
     async fn kept_fold(&self, task: TaskId) -> StoreResult<Option<Folded>> {
@@ -216,20 +314,29 @@ impl WaitStore for SqlStore {
         let read = |row: &mut Row<'_>| {
             let damage = Damage::of("turn_parts", row.take()?);
             let parts = row.cell()?.json_or(LOST_PARTS, damage).ok_or_else(broken)?;
-            Ok(Folded { parts, last_seq: row.take()? })
+            Ok(Folded {
+                parts,
+                last_seq: row.take()?,
+            })
         };
-        self.read(transaction!(|sql| sql.optional(query, &values![task], read).await)).await
+        self.read(transaction!(|sql| sql
+            .optional(query, &values![task], read)
+            .await))
+            .await
     }
 
     async fn server_parts(&self, task: TaskId, after: u32) -> StoreResult<Vec<ServerPart>> {
-        self.read_shared(transaction!(|sql| server_parts(sql, task, after).await)).await
+        self.read_shared(transaction!(|sql| server_parts(sql, task, after).await))
+            .await
     }
 
     async fn worker_checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>> {
-        self.read(transaction!(|sql| checkpoint(sql, task).await)).await
+        self.read(transaction!(|sql| checkpoint(sql, task).await))
+            .await
     }
 
     async fn children_among(&self, parent: TaskId, tasks: Vec<TaskId>) -> StoreResult<Vec<TaskId>> {
-        self.read_shared(transaction!(|sql| children_among(sql, parent, &tasks).await)).await
+        self.read_shared(transaction!(|sql| children_among(sql, parent, &tasks).await))
+            .await
     }
 }

@@ -40,27 +40,40 @@ impl UsageStore for SqlStore {
         };
         let execution: Execution<'_> = match &self.database {
             Database::Embedded(database) => database.write(Vec::new(), statements(Locks::Wait)),
-            Database::Postgres(database) => {
-                Box::pin(database.contention.write_shared(&database.append_pool, now, &statements))
-            }
+            Database::Postgres(database) => Box::pin(database.contention.write_shared(
+                &database.append_pool,
+                now,
+                &statements,
+            )),
         };
         Typed::new(execution).await
     }
 
     async fn exceeded_budget(&self, task: Arc<Task>) -> StoreResult<Option<Task>> {
-        self.read(transaction!(|sql| paid_budgets::exceeded_by(sql, &task).await)).await
+        self.read(transaction!(
+            |sql| paid_budgets::exceeded_by(sql, &task).await
+        ))
+        .await
     }
 
     async fn task_usage(&self, task: TaskId, with_tree: bool) -> StoreResult<TaskUsage> {
-        self.read(transaction!(|sql| sums::of_task(sql, task, with_tree).await)).await
+        self.read(transaction!(|sql| sums::of_task(sql, task, with_tree).await))
+            .await
     }
 
     async fn usage_of_tagged_trees(&self, tag: [u8; 16]) -> StoreResult<Amounts> {
         let roots = "id = ANY(ARRAY(SELECT task FROM task_tags WHERE tag = ?1))";
-        self.read_scan(transaction!(|sql| sums::of_trees(sql, roots, tag.into()).await)).await
+        self.read_scan(transaction!(
+            |sql| sums::of_trees(sql, roots, tag.into()).await
+        ))
+        .await
     }
 
-    async fn usage_sums(&self, owner: Option<[u8; 16]>, query: UsageQuery) -> StoreResult<Vec<UsageSum>> {
+    async fn usage_sums(
+        &self,
+        owner: Option<[u8; 16]>,
+        query: UsageQuery,
+    ) -> StoreResult<Vec<UsageSum>> {
         sums::of_owner(self, owner, query).await
     }
 }

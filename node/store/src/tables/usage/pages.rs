@@ -38,7 +38,9 @@ impl Scope {
         Self {
             owner,
             from_ms: selection.created_after.unwrap_or_default().unix_ms(),
-            before_ms: selection.created_before.map_or(i64::MAX, Timestamp::unix_ms),
+            before_ms: selection
+                .created_before
+                .map_or(i64::MAX, Timestamp::unix_ms),
         }
     }
 
@@ -47,17 +49,26 @@ impl Scope {
     }
 
     fn condition(self, bind: Bind<'_>) -> String {
-        let owner =
-            self.owner.map(|owner| format!("u.owner = {} AND ", bind(owner.into()))).unwrap_or_default();
-        format!("{owner}u.at >= {} AND u.at < {}", bind(self.from_ms.into()), bind(self.before_ms.into()))
+        let owner = self
+            .owner
+            .map(|owner| format!("u.owner = {} AND ", bind(owner.into())))
+            .unwrap_or_default();
+        format!(
+            "{owner}u.at >= {} AND u.at < {}",
+            bind(self.from_ms.into()),
+            bind(self.before_ms.into())
+        )
     }
 
     /// The condition that the row `u` is in this scope and on this page.
     pub fn condition_for(self, page: &Page, bind: Bind<'_>) -> String {
         match *page {
-            Page::Period(owner, from_ms, before_ms) => {
-                Self { owner: Some(owner), from_ms, before_ms }.condition(bind)
+            Page::Period(owner, from_ms, before_ms) => Self {
+                owner: Some(owner),
+                from_ms,
+                before_ms,
             }
+            .condition(bind),
             Page::Owners(after, before) => {
                 format!(
                     "u.owner > {} AND u.owner < {} AND {}",
@@ -76,20 +87,38 @@ impl Scope {
     }
 
     /// The time of the owner's row that follows so many others.
-    async fn time_after(self, sql: &Sql<'_>, owner: Owner, rows: usize) -> Result<Option<i64>, Failure> {
+    async fn time_after(
+        self,
+        sql: &Sql<'_>,
+        owner: Owner,
+        rows: usize,
+    ) -> Result<Option<i64>, Failure> {
         let query = format!(
             "SELECT at FROM task_usage WHERE owner = ?1 AND at >= ?2 AND at < ?3 ORDER BY owner, at LIMIT 1 OFFSET {rows}"
         );
-        sql.optional(&query, &values![owner, self.from_ms, self.before_ms], |row| row.take()).await
+        sql.optional(
+            &query,
+            &values![owner, self.from_ms, self.before_ms],
+            |row| row.take(),
+        )
+        .await
     }
 
     /// The tasks with one of the selected tags, if those are fewer than the scope's rows.
-    async fn few_tasks(self, sql: &Sql<'_>, selection: &Selection) -> Result<Option<Vec<TaskId>>, Failure> {
-        let queries: Vec<_> = selection::tags_of(selection).filter_map(tagged_tasks).collect();
+    async fn few_tasks(
+        self,
+        sql: &Sql<'_>,
+        selection: &Selection,
+    ) -> Result<Option<Vec<TaskId>>, Failure> {
+        let queries: Vec<_> = selection::tags_of(selection)
+            .filter_map(tagged_tasks)
+            .collect();
         for most in [PAGE_TASKS, 10 * PAGE_TASKS, 100 * PAGE_TASKS] {
             for (query, value) in &queries {
                 let query = format!("{query} LIMIT {most}");
-                let tasks = sql.many(&query, std::slice::from_ref(value), |row| row.take()).await?;
+                let tasks = sql
+                    .many(&query, std::slice::from_ref(value), |row| row.take())
+                    .await?;
                 if tasks.len() < most {
                     return Ok(Some(tasks));
                 }
@@ -106,10 +135,14 @@ impl Scope {
     pub async fn pages(self, store: &SqlStore, selection: Selection) -> StoreResult<Vec<Page>> {
         let has_tags = selection::tags_of(&selection).any(|tag| tagged_tasks(tag).is_some());
         if has_tags
-            && let Some(tasks) =
-                store.read_scan(transaction!(|sql| self.few_tasks(sql, &selection).await)).await?
+            && let Some(tasks) = store
+                .read_scan(transaction!(|sql| self.few_tasks(sql, &selection).await))
+                .await?
         {
-            return Ok(tasks.chunks(PAGE_TASKS).map(|tasks| Page::Tasks(tasks.to_vec())).collect());
+            return Ok(tasks
+                .chunks(PAGE_TASKS)
+                .map(|tasks| Page::Tasks(tasks.to_vec()))
+                .collect());
         }
         let mut pages = Vec::new();
         // Under the lowest id, earlier releases stored what the workers of other owners reported.
@@ -117,14 +150,19 @@ impl Scope {
         while let Some(owner) = next.take() {
             let mut rest = self;
             while rest.from_ms < rest.before_ms {
-                let last_ms =
-                    store.read_scan(transaction!(|sql| rest.time_after(sql, owner, PAGE_ROWS).await)).await?;
+                let last_ms = store
+                    .read_scan(transaction!(|sql| rest
+                        .time_after(sql, owner, PAGE_ROWS)
+                        .await))
+                    .await?;
                 let before_ms = last_ms.map_or(rest.before_ms, |ms| ms + 1);
                 pages.push(Page::Period(owner, rest.from_ms, before_ms));
                 rest.from_ms = before_ms;
             }
             if self.owner.is_none() {
-                next = store.read_scan(transaction!(|sql| owner_after_page(sql, owner).await)).await?;
+                next = store
+                    .read_scan(transaction!(|sql| owner_after_page(sql, owner).await))
+                    .await?;
                 pages.push(Page::Owners(owner, next.unwrap_or([0xFF; 16])));
             }
         }
@@ -136,18 +174,26 @@ impl Scope {
 fn tagged_tasks((name, value): (&str, &str)) -> Option<(&'static str, Value<'static>)> {
     Some(match name {
         tags::CAPABILITY => return None,
-        tags::USER => ("SELECT id FROM tasks WHERE external_client = ?1", value.to_owned().into()),
+        tags::USER => (
+            "SELECT id FROM tasks WHERE external_client = ?1",
+            value.to_owned().into(),
+        ),
         tags::CONVERSATION => (
             "SELECT task FROM turns WHERE conversation = ?1 UNION SELECT id FROM tasks WHERE conversation = ?1 AND parent IS NOT NULL",
             value.parse::<ConversationId>().ok().into(),
         ),
-        _ => ("SELECT task FROM task_tags WHERE tag = ?1", tag_id(name, value).into()),
+        _ => (
+            "SELECT task FROM task_tags WHERE tag = ?1",
+            tag_id(name, value).into(),
+        ),
     })
 }
 
 /// The first owner whose rows do not all fit on a page that begins behind `after`.
 async fn owner_after_page(sql: &Sql<'_>, after: Owner) -> Result<Option<Owner>, Failure> {
-    let query =
-        format!("SELECT owner FROM task_usage WHERE owner > ?1 ORDER BY owner LIMIT 1 OFFSET {PAGE_ROWS}");
-    sql.optional(&query, &values![after], |row| row.take()).await
+    let query = format!(
+        "SELECT owner FROM task_usage WHERE owner > ?1 ORDER BY owner LIMIT 1 OFFSET {PAGE_ROWS}"
+    );
+    sql.optional(&query, &values![after], |row| row.take())
+        .await
 }

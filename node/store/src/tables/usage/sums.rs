@@ -20,18 +20,38 @@ const SUMS_MAX: usize = 100_000;
 const SUM: &str = "sum(amount / 1000000)::bigint, sum(amount % 1000000)::bigint";
 
 fn read_sum(row: &mut Row<'_>) -> Result<i64, Failure> {
-    Ok(row.take::<i64>()?.saturating_mul(ONE).saturating_add(row.take()?))
+    Ok(row
+        .take::<i64>()?
+        .saturating_mul(ONE)
+        .saturating_add(row.take()?))
 }
 
 pub async fn of_task(sql: &Sql<'_>, task: TaskId, with_tree: bool) -> Result<TaskUsage, Failure> {
-    let by_step = format!("SELECT step, meter, {SUM} FROM task_usage WHERE task = ?1 GROUP BY step, meter");
-    let read = |row: &mut Row<'_>| Ok((row.take::<Option<String>>()?, row.take::<String>()?, read_sum(row)?));
+    let by_step =
+        format!("SELECT step, meter, {SUM} FROM task_usage WHERE task = ?1 GROUP BY step, meter");
+    let read = |row: &mut Row<'_>| {
+        Ok((
+            row.take::<Option<String>>()?,
+            row.take::<String>()?,
+            read_sum(row)?,
+        ))
+    };
     let mut usage = TaskUsage::default();
     for (step, meter, amount) in sql.many(&by_step, &values![task], read).await? {
         usage.own.add(meter.clone(), amount);
-        step.into_iter().for_each(|step| usage.steps.entry(step).or_default().add(meter.clone(), amount));
+        step.into_iter().for_each(|step| {
+            usage
+                .steps
+                .entry(step)
+                .or_default()
+                .add(meter.clone(), amount)
+        });
     }
-    usage.tree = if with_tree { of_trees(sql, "id = ?1", task.into()).await? } else { usage.own.clone() };
+    usage.tree = if with_tree {
+        of_trees(sql, "id = ?1", task.into()).await?
+    } else {
+        usage.own.clone()
+    };
     Ok(usage)
 }
 
@@ -47,7 +67,11 @@ pub async fn of_trees(sql: &Sql<'_>, roots: &str, value: Value<'_>) -> Result<Am
             AND (owner IN (SELECT owner FROM tree) OR task NOT IN (SELECT id FROM tree WHERE price > 0)) GROUP BY meter"
     );
     let read = |row: &mut Row<'_>| Ok((row.take::<String>()?, read_sum(row)?));
-    Ok(sql.many(&query, &[value], read).await?.into_iter().collect())
+    Ok(sql
+        .many(&query, &[value], read)
+        .await?
+        .into_iter()
+        .collect())
 }
 
 /// The sum of one meter for one interval, and one value of a column of `tasks`.
@@ -83,14 +107,29 @@ async fn of_page(
         format!("?{}", bound.len())
     };
     let rows = scope.condition_for(page, &mut bind);
-    let selection = Selection { created_after: None, created_before: None, ..query.selection.clone() };
+    let selection = Selection {
+        created_after: None,
+        created_before: None,
+        ..query.selection.clone()
+    };
     let mut conditions = selection::conditions("t", &selection, &mut bind);
     // A buyer's tags must not add to the sums of the seller's own customers. The operator sums by the buyer's.
-    let has_tags =
-        if scope.has_one_owner() { "u.owner = coalesce(t.client_owner, t.client)" } else { "true" };
-    conditions
-        .extend(selection.tags.iter().any(|(name, _)| name != tags::CAPABILITY).then(|| has_tags.to_owned()));
-    let conditions: String = conditions.iter().flat_map(|condition| [" AND ", condition]).collect();
+    let has_tags = if scope.has_one_owner() {
+        "u.owner = coalesce(t.client_owner, t.client)"
+    } else {
+        "true"
+    };
+    conditions.extend(
+        selection
+            .tags
+            .iter()
+            .any(|(name, _)| name != tags::CAPABILITY)
+            .then(|| has_tags.to_owned()),
+    );
+    let conditions: String = conditions
+        .iter()
+        .flat_map(|condition| [" AND ", condition])
+        .collect();
     let tag = |column: &str| format!("CASE WHEN {has_tags} THEN t.{column} END");
     let columns = match query.per.as_deref() {
         None => "NULL::text, NULL::uuid, NULL::bytea".to_owned(),
@@ -104,7 +143,9 @@ async fn of_page(
         Dialect::Sqlite => "tasks t ON t.id = u.task",
         Dialect::Postgres => "LATERAL (SELECT * FROM tasks WHERE id = u.task LIMIT 1) t",
     };
-    let interval = query.every.map_or("u.at * 0".into(), |every| format!("u.at / {0} * {0}", every.ms()));
+    let interval = query.every.map_or("u.at * 0".into(), |every| {
+        format!("u.at / {0} * {0}", every.ms())
+    });
     let select = format!(
         "SELECT {interval}, u.meter, {SUM}, {columns} FROM task_usage u CROSS JOIN {task}
          WHERE {rows}{conditions} GROUP BY 1, 2, 5, 6, 7"
@@ -123,10 +164,22 @@ pub async fn of_owner(
     let mut sums: BTreeMap<(i64, Option<String>), Amounts> = BTreeMap::new();
     for page in scope.pages(store, query.selection.clone()).await? {
         let asked = query.clone();
-        let groups = store.read_scan(transaction!(|sql| of_page(sql, scope, &page, &asked).await)).await?;
-        for Group { at, meter, amount, text, conversation, tags } in groups {
+        let groups = store
+            .read_scan(transaction!(|sql| of_page(sql, scope, &page, &asked).await))
+            .await?;
+        for Group {
+            at,
+            meter,
+            amount,
+            text,
+            conversation,
+            tags,
+        } in groups
+        {
             let text = text.map(|text| tags::comparable(&per, &text).into_owned());
-            let value = text.or(conversation.map(|id| id.to_string())).or(tags.get(&per).map(str::to_owned));
+            let value = text
+                .or(conversation.map(|id| id.to_string()))
+                .or(tags.get(&per).map(str::to_owned));
             sums.entry((at, value)).or_default().add(meter, amount);
         }
         if sums.len() > SUMS_MAX {

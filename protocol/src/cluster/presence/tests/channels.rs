@@ -19,8 +19,16 @@ impl Trio {
     fn new() -> Self {
         let names = ["a", "b", "c"].map(|name| key_of(name, 1));
         let mut nodes = names.each_ref().map(|name| Replicas::new(name, BOUNDS));
-        nodes.iter_mut().for_each(|node| node.record(std::iter::empty()));
-        let mut trio = Self { names, nodes, seen: Default::default(), bytes: [0; 3], leaves: 0 };
+        nodes
+            .iter_mut()
+            .for_each(|node| node.record(std::iter::empty()));
+        let mut trio = Self {
+            names,
+            nodes,
+            seen: Default::default(),
+            bytes: [0; 3],
+            leaves: 0,
+        };
         for (at, other) in [(0, 1), (1, 0), (0, 2), (2, 0)] {
             trio.meet(at, other, Replicas::up);
         }
@@ -56,7 +64,10 @@ impl Trio {
     }
 
     fn enter(&mut self, n: u64) {
-        self.nodes[0].put(id(&ROOM, &format!("k{n}"), n), meta(n, &format!("r{n}"), "{}"));
+        self.nodes[0].put(
+            id(&ROOM, &format!("k{n}"), n),
+            meta(n, &format!("r{n}"), "{}"),
+        );
     }
 
     fn push(&mut self) -> [usize; 2] {
@@ -74,9 +85,16 @@ fn only_watchers_get_entries_and_all_get_their_count() {
     assert_eq!(trio.push(), [500, 0]);
     trio.enter(500);
     assert_eq!(trio.push(), [501, 0]);
-    assert!(trio.bytes[2] < 1_000 && trio.bytes[1] > 10_000, "{:?}", trio.bytes);
+    assert!(
+        trio.bytes[2] < 1_000 && trio.bytes[1] > 10_000,
+        "{:?}",
+        trio.bytes
+    );
     assert_eq!(trio.nodes[2].count(&ROOM, [7].into_iter()), 502);
-    assert_eq!(trio.nodes[1].count(&ROOM, (0..501).map(|n| track_id(1, n))), 501);
+    assert_eq!(
+        trio.nodes[1].count(&ROOM, (0..501).map(|n| track_id(1, n))),
+        501
+    );
     trio.nodes[1].watch(&ROOM, false);
     assert_eq!(trio.push(), [0, 0]);
 }
@@ -88,7 +106,15 @@ fn an_older_node_gets_all_entries_and_watchers_see_nobody_leave() {
     trio.enter(1);
     assert_eq!(trio.push(), [1, 0]);
     trio.meet(0, 2, |node, from, out| {
-        node.receive(from, Message::Digest { version: 0, hash: 0, knows_channels: false }, out)
+        node.receive(
+            from,
+            Message::Digest {
+                version: 0,
+                hash: 0,
+                knows_channels: false,
+            },
+            out,
+        )
     });
     trio.enter(2);
     assert_eq!((trio.push(), trio.leaves), ([2, 2], 0));
@@ -96,7 +122,10 @@ fn an_older_node_gets_all_entries_and_watchers_see_nobody_leave() {
     trio.meet(0, 2, Replicas::up);
     trio.enter(3);
     assert_eq!(trio.push(), [3, 2]);
-    assert_eq!(trio.nodes[2].count(&ROOM, [1, 2].map(|n| track_id(1, n)).into_iter()), 3);
+    assert_eq!(
+        trio.nodes[2].count(&ROOM, [1, 2].map(|n| track_id(1, n)).into_iter()),
+        3
+    );
 }
 
 proptest! {

@@ -15,7 +15,11 @@ use crate::cluster::owner::owner_of;
 const STEP_MS: u64 = 10;
 /// How often a node's presence actor flushes.
 const FLUSH_MS: u64 = 50;
-const TIMING: Timing = Timing { heartbeat_ms: 1_000, suspect_after_ms: 3_000, down_after_ms: 5_000 };
+const TIMING: Timing = Timing {
+    heartbeat_ms: 1_000,
+    suspect_after_ms: 3_000,
+    down_after_ms: 5_000,
+};
 
 struct Node {
     key: NodeKey,
@@ -54,16 +58,37 @@ struct World {
 impl World {
     fn new(count: usize) -> Self {
         let mut dice = Dice(7);
-        let keys: Vec<_> = (0..count).map(|n| key_of(&format!("node-{n}"), 1)).collect();
+        let keys: Vec<_> = (0..count)
+            .map(|n| key_of(&format!("node-{n}"), 1))
+            .collect();
         let node = |key: &NodeKey| {
             let mut replicas = Replicas::new(key, Bounds::from(&Limits::default()));
             replicas.record(std::iter::empty());
-            let membership = Membership::new(key.clone(), TIMING, Limits::default().cluster_peers_max);
-            let (phase_ms, delay_ms) = (dice.roll(100) as u64 * STEP_MS, (1 + dice.roll(3) as u64) * STEP_MS);
-            Node { key: key.clone(), membership, replicas, phase_ms, delay_ms, next_push_ms: 0 }
+            let membership =
+                Membership::new(key.clone(), TIMING, Limits::default().cluster_peers_max);
+            let (phase_ms, delay_ms) = (
+                dice.roll(100) as u64 * STEP_MS,
+                (1 + dice.roll(3) as u64) * STEP_MS,
+            );
+            Node {
+                key: key.clone(),
+                membership,
+                replicas,
+                phase_ms,
+                delay_ms,
+                next_push_ms: 0,
+            }
         };
         let nodes = keys.iter().map(node).collect();
-        Self { dice, now_ms: 0, keys, nodes, under_way: BTreeMap::new(), messages: 0, bytes: 0 }
+        Self {
+            dice,
+            now_ms: 0,
+            keys,
+            nodes,
+            under_way: BTreeMap::new(),
+            messages: 0,
+            bytes: 0,
+        }
     }
 
     fn step(&mut self) {
@@ -71,17 +96,29 @@ impl World {
         let now_ms = self.now_ms;
         for node in &mut self.nodes {
             let mut out = Outcome::default();
-            for (heard, message) in self.under_way.remove(&(now_ms, node.key.clone())).unwrap_or_default() {
+            for (heard, message) in self
+                .under_way
+                .remove(&(now_ms, node.key.clone()))
+                .unwrap_or_default()
+            {
                 let changes = node.membership.heard(&heard, now_ms).unwrap();
                 node.apply(changes, &mut out);
-                message.into_iter().for_each(|message| node.replicas.receive(&heard.key, message, &mut out));
+                message
+                    .into_iter()
+                    .for_each(|message| node.replicas.receive(&heard.key, message, &mut out));
             }
-            let heard =
-                LivenessReport { key: node.key.clone(), draining: false, goodbye: false, sightings: None };
+            let heard = LivenessReport {
+                key: node.key.clone(),
+                draining: false,
+                goodbye: false,
+                sightings: None,
+            };
             let mut frames = Vec::new();
             if now_ms % TIMING.heartbeat_ms == node.phase_ms {
-                let heartbeat =
-                    LivenessReport { sightings: node.membership.sightings(now_ms), ..heard.clone() };
+                let heartbeat = LivenessReport {
+                    sightings: node.membership.sightings(now_ms),
+                    ..heard.clone()
+                };
                 for peer in self.keys.iter().filter(|key| **key != heard.key) {
                     let change = node.membership.tick(&peer.name, now_ms);
                     node.apply(change, &mut out);
@@ -98,22 +135,35 @@ impl World {
                 node.replicas.push(&mut out);
             }
             for (to, message) in out.messages {
-                self.bytes += cluster::Message::Presence(message.clone()).encode().unwrap().len();
+                self.bytes += cluster::Message::Presence(message.clone())
+                    .encode()
+                    .unwrap()
+                    .len();
                 frames.push((to, (heard.clone(), Some(message))));
             }
             self.messages += frames.len();
             for (to, frame) in frames {
-                self.under_way.entry((now_ms + node.delay_ms, to)).or_default().push(frame);
+                self.under_way
+                    .entry((now_ms + node.delay_ms, to))
+                    .or_default()
+                    .push(frame);
             }
         }
     }
 
     /// Prints and returns the milliseconds until `is_done`, and the messages of one node meanwhile.
-    fn phase(&mut self, name: &str, mut is_done: impl FnMut(&mut Self, u64) -> bool) -> (u64, usize) {
+    fn phase(
+        &mut self,
+        name: &str,
+        mut is_done: impl FnMut(&mut Self, u64) -> bool,
+    ) -> (u64, usize) {
         let began_ms = self.now_ms;
         (self.messages, self.bytes) = (0, 0);
         while !is_done(self, self.now_ms - began_ms) {
-            assert!(self.now_ms - began_ms < 20_000, "{name}: the nodes do not converge");
+            assert!(
+                self.now_ms - began_ms < 20_000,
+                "{name}: the nodes do not converge"
+            );
             self.step();
         }
         let (count, ms) = (self.keys.len(), self.now_ms - began_ms);
@@ -126,9 +176,17 @@ impl World {
     }
 
     fn has_converged(&self) -> bool {
-        let entries: usize = self.nodes.iter().map(|node| node.replicas.own().len()).sum();
+        let entries: usize = self
+            .nodes
+            .iter()
+            .map(|node| node.replicas.own().len())
+            .sum();
         self.nodes.iter().all(|node| {
-            node.membership.known().filter(|known| known.is_up()).count() == self.nodes.len() - 1
+            node.membership
+                .known()
+                .filter(|known| known.is_up())
+                .count()
+                == self.nodes.len() - 1
                 && node.replicas.remote_entries() + node.replicas.own().len() == entries
         })
     }
@@ -138,7 +196,11 @@ impl World {
         let mut views = self.nodes.iter().map(|node| {
             let members = node.membership.members().nodes;
             (0..=u8::MAX)
-                .map(|n| owner_of(TaskId::from_bytes([n; 16]), &members).unwrap().clone())
+                .map(|n| {
+                    owner_of(TaskId::from_bytes([n; 16]), &members)
+                        .unwrap()
+                        .clone()
+                })
                 .collect::<Vec<_>>()
         });
         let owners = views.next().unwrap();
@@ -167,16 +229,26 @@ fn simulate(count: usize) {
         }
         ms >= 1_000 && world.has_converged()
     });
-    assert!(ms <= 1_000 + 250 - FLUSH_MS, "the last join is seen everywhere within 250 ms");
+    assert!(
+        ms <= 1_000 + 250 - FLUSH_MS,
+        "the last join is seen everywhere within 250 ms"
+    );
     assert!(messages <= 12 * count, "changes travel in batches");
 
     let before = world.owners();
     world.nodes.retain(|node| node.key != before[0]);
     assert!(
-        world.phase("a node is lost", |world, _| world.has_converged()).0 <= TIMING.down_after_ms + 1_100
+        world
+            .phase("a node is lost", |world, _| world.has_converged())
+            .0
+            <= TIMING.down_after_ms + 1_100
     );
     for (old, new) in before.iter().zip(world.owners()) {
-        assert_eq!(*old != new, *old == before[0], "only the streams of the lost node move");
+        assert_eq!(
+            *old != new,
+            *old == before[0],
+            "only the streams of the lost node move"
+        );
     }
 }
 

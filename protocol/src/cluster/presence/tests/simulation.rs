@@ -11,8 +11,12 @@ const SEEDS: u64 = 400;
 const STEPS: usize = 600;
 
 /// Small, so that all of them are reached.
-const TIGHT: Bounds =
-    Bounds { history_bytes_max: 1_500, piece_bytes_max: 400, answer_pieces_max: 2, ..BOUNDS };
+const TIGHT: Bounds = Bounds {
+    history_bytes_max: 1_500,
+    piece_bytes_max: 400,
+    answer_pieces_max: 2,
+    ..BOUNDS
+};
 
 /// SplitMix64.
 pub struct Dice(pub u64);
@@ -97,14 +101,20 @@ impl World {
     fn remember(&mut self, n: usize) {
         let node = self.nodes[n].as_ref().unwrap();
         let own = node.replicas.own();
-        let truth: Entries = node.truth.iter().map(|(id, phx_ref)| (id.clone(), phx_ref.clone())).collect();
+        let truth: Entries = node
+            .truth
+            .iter()
+            .map(|(id, phx_ref)| (id.clone(), phx_ref.clone()))
+            .collect();
         assert_eq!(read(own), truth, "seed {}", self.seed);
         self.past.insert((node.name.clone(), own.version()), truth);
     }
 
     /// A node does something: what it says is under way, what it tells is noted, and what it knows is looked at.
     fn step(&mut self, n: usize, act: impl FnOnce(&mut Replicas, &mut Outcome)) {
-        let Some(node) = self.nodes[n].as_mut() else { return };
+        let Some(node) = self.nodes[n].as_mut() else {
+            return;
+        };
         let mut out = Outcome::default();
         act(&mut node.replicas, &mut out);
         for Change { id, meta } in out.changes {
@@ -113,19 +123,36 @@ impl World {
                     assert_eq!(meta.id, id.track);
                     node.told.insert(id, meta.phx_ref.clone());
                 }
-                None => assert!(node.told.remove(&id).is_some(), "seed {}: told to go twice", self.seed),
+                None => assert!(
+                    node.told.remove(&id).is_some(),
+                    "seed {}: told to go twice",
+                    self.seed
+                ),
             }
         }
         node.tells.extend(out.tells);
         for peer in &node.up {
-            let Some(known) = node.replicas.of(peer) else { continue };
+            let Some(known) = node.replicas.of(peer) else {
+                continue;
+            };
             let then = self.past.get(&(peer.clone(), known.version()));
             if known.version() > 0 {
-                assert_eq!(Some(&read(known)), then, "seed {}: of {peer} at {}", self.seed, node.name);
+                assert_eq!(
+                    Some(&read(known)),
+                    then,
+                    "seed {}: of {peer} at {}",
+                    self.seed,
+                    node.name
+                );
             }
         }
         let known: usize = node.replicas.remote_entries();
-        assert_eq!(known, node.told.len(), "seed {}: what is told is what is known", self.seed);
+        assert_eq!(
+            known,
+            node.told.len(),
+            "seed {}: what is told is what is known",
+            self.seed
+        );
         self.counts.asked_for_all += out.counts.asked_for_all;
         self.counts.asked_for_changes += out.counts.asked_for_changes;
         self.counts.diverged += out.counts.diverged;
@@ -138,25 +165,37 @@ impl World {
     }
 
     fn place(&self, name: &NodeKey) -> Option<usize> {
-        self.nodes.iter().position(|node| node.as_ref().is_some_and(|node| node.name == *name))
+        self.nodes
+            .iter()
+            .position(|node| node.as_ref().is_some_and(|node| node.name == *name))
     }
 
     fn deliver(&mut self) {
         if self.under_way.is_empty() {
             return;
         }
-        let which = if self.lossy { self.dice.roll(self.under_way.len()) } else { 0 };
+        let which = if self.lossy {
+            self.dice.roll(self.under_way.len())
+        } else {
+            0
+        };
         let repeated = self.lossy && self.dice.roll(8) == 0;
-        let (from, to, bytes) =
-            if repeated { self.under_way[which].clone() } else { self.under_way.remove(which) };
+        let (from, to, bytes) = if repeated {
+            self.under_way[which].clone()
+        } else {
+            self.under_way.remove(which)
+        };
         let (source, place) = (self.place(&from), self.place(&to));
         // A life that has ended may still have said it; it reaches that life alone that it was said to.
         let Some(place) = place else { return };
-        let is_cut = source.is_some_and(|source| self.cuts.contains(&(source.min(place), source.max(place))));
+        let is_cut = source
+            .is_some_and(|source| self.cuts.contains(&(source.min(place), source.max(place))));
         if is_cut || (self.lossy && self.dice.roll(5) == 0) {
             return;
         }
-        let cluster::Message::Presence(message) = cluster::Message::decode(&bytes).unwrap() else { panic!() };
+        let cluster::Message::Presence(message) = cluster::Message::decode(&bytes).unwrap() else {
+            panic!()
+        };
         self.step(place, |node, out| node.receive(&from, message, out));
     }
 
@@ -165,8 +204,14 @@ impl World {
         let (act, which) = (self.dice.roll(5), self.dice.roll(64));
         self.refs += 1;
         let phx_ref = SmolStr::from(format!("ref-{}", self.refs));
-        let Some(node) = self.nodes[n].as_mut() else { return };
-        let some = node.truth.keys().nth(which % node.truth.len().max(1)).cloned();
+        let Some(node) = self.nodes[n].as_mut() else {
+            return;
+        };
+        let some = node
+            .truth
+            .keys()
+            .nth(which % node.truth.len().max(1))
+            .cloned();
         match (act, some) {
             (0, Some(id)) => {
                 node.truth.remove(&id);
@@ -174,14 +219,22 @@ impl World {
             }
             (1, Some(id)) => {
                 node.truth.insert(id.clone(), phx_ref.clone());
-                node.replicas.put(id.clone(), meta(id.track, &phx_ref, "{\"changed\":true}"));
+                node.replicas
+                    .put(id.clone(), meta(id.track, &phx_ref, "{\"changed\":true}"));
             }
             _ => {
                 node.tracks += 1;
                 let (topic, key) = (format!("topic {}", which % 3), format!("key {}", which % 7));
                 let id = id(&topic, &key, node.tracks);
                 node.truth.insert(id.clone(), phx_ref.clone());
-                node.replicas.put(id, meta(node.tracks, &phx_ref, "{\"some\":\"fields of a common size\"}"));
+                node.replicas.put(
+                    id,
+                    meta(
+                        node.tracks,
+                        &phx_ref,
+                        "{\"some\":\"fields of a common size\"}",
+                    ),
+                );
             }
         }
         self.remember(n);
@@ -189,11 +242,16 @@ impl World {
 
     /// A node notices who of the others is there, or is not.
     fn notice(&mut self, n: usize, other: usize) {
-        let Some(node) = self.nodes[n].as_mut() else { return };
+        let Some(node) = self.nodes[n].as_mut() else {
+            return;
+        };
         let prefix = format!("node-{other}");
         let held = node.up.iter().find(|peer| peer.name == prefix).cloned();
         let is_cut = self.cuts.contains(&(n.min(other), n.max(other)));
-        let there = self.nodes[other].as_ref().filter(|_| !is_cut).map(|node| node.name.clone());
+        let there = self.nodes[other]
+            .as_ref()
+            .filter(|_| !is_cut)
+            .map(|node| node.name.clone());
         if held == there {
             return;
         }
@@ -231,15 +289,22 @@ impl World {
                 }
             }
             77 => {
-                let peers: Vec<NodeKey> =
-                    self.nodes[n].iter().flat_map(|node| node.up.iter().cloned()).collect();
+                let peers: Vec<NodeKey> = self.nodes[n]
+                    .iter()
+                    .flat_map(|node| node.up.iter().cloned())
+                    .collect();
                 for peer in peers {
                     self.step(n, |node, out| node.reset(&peer, out));
                 }
             }
             78 => {
                 if let Some(node) = self.nodes[n].as_mut() {
-                    node.replicas.tell(&"topic 1".into(), &"key 1".into(), "updated", &Json::of("x"));
+                    node.replicas.tell(
+                        &"topic 1".into(),
+                        &"key 1".into(),
+                        "updated",
+                        &Json::of("x"),
+                    );
                 }
             }
             _ => {}
@@ -253,7 +318,9 @@ impl World {
         self.under_way.clear();
         let count = self.nodes.len();
         for n in 0..count {
-            (0..count).filter(|other| *other != n).for_each(|other| self.notice(n, other));
+            (0..count)
+                .filter(|other| *other != n)
+                .for_each(|other| self.notice(n, other));
         }
         for _ in 0..4 {
             (0..count).for_each(|n| self.step(n, Replicas::digest));
@@ -261,7 +328,11 @@ impl World {
             while !self.under_way.is_empty() {
                 self.deliver();
                 delivered += 1;
-                assert!(delivered < 20_000, "seed {}: they never stop talking", self.seed);
+                assert!(
+                    delivered < 20_000,
+                    "seed {}: they never stop talking",
+                    self.seed
+                );
             }
         }
     }
@@ -270,15 +341,32 @@ impl World {
         let live: Vec<&Node> = self.nodes.iter().flatten().collect();
         for node in &live {
             let others = live.iter().filter(|other| other.name != node.name);
-            let truth: BTreeSet<&SmolStr> = others.clone().flat_map(|other| other.truth.values()).collect();
+            let truth: BTreeSet<&SmolStr> = others
+                .clone()
+                .flat_map(|other| other.truth.values())
+                .collect();
             let told: BTreeSet<&SmolStr> = node.told.values().collect();
-            assert_eq!(told, truth, "seed {}: what {} was told", self.seed, node.name);
+            assert_eq!(
+                told, truth,
+                "seed {}: what {} was told",
+                self.seed, node.name
+            );
             for other in others {
                 let known = read(node.replicas.of(&other.name).unwrap());
-                let truth: Entries =
-                    other.truth.iter().map(|(id, phx_ref)| (id.clone(), phx_ref.clone())).collect();
-                assert_eq!(known, truth, "seed {}: {} of {}", self.seed, node.name, other.name);
-                assert_eq!(node.replicas.of(&other.name).unwrap().hash(), other.replicas.own().hash());
+                let truth: Entries = other
+                    .truth
+                    .iter()
+                    .map(|(id, phx_ref)| (id.clone(), phx_ref.clone()))
+                    .collect();
+                assert_eq!(
+                    known, truth,
+                    "seed {}: {} of {}",
+                    self.seed, node.name, other.name
+                );
+                assert_eq!(
+                    node.replicas.of(&other.name).unwrap().hash(),
+                    other.replicas.own().hash()
+                );
             }
         }
     }
@@ -294,12 +382,23 @@ fn every_node_comes_to_know_the_truth() {
         }
         world.heal();
         world.check();
-        assert_eq!(world.counts.diverged, 0, "seed {seed}: a replica that was not a state of its writer");
+        assert_eq!(
+            world.counts.diverged, 0,
+            "seed {seed}: a replica that was not a state of its writer"
+        );
         assert_eq!(world.counts.malformed, 0, "seed {seed}");
         sum.asked_for_all += world.counts.asked_for_all;
         sum.asked_for_changes += world.counts.asked_for_changes;
-        tells += world.nodes.iter().flatten().map(|node| node.tells.len()).sum::<usize>();
+        tells += world
+            .nodes
+            .iter()
+            .flatten()
+            .map(|node| node.tells.len())
+            .sum::<usize>();
     }
     // All ways to come right were taken.
-    assert!(sum.asked_for_all > SEEDS && sum.asked_for_changes > SEEDS && tells > 0, "{sum:?}, {tells}");
+    assert!(
+        sum.asked_for_all > SEEDS && sum.asked_for_changes > SEEDS && tells > 0,
+        "{sum:?}, {tells}"
+    );
 }

@@ -58,15 +58,24 @@ fn a_card_names_the_endpoint_the_tenant_and_whether_the_server_streams() {
     ]);
     let interface = Interface::of(&parsed(json!({ "supportedInterfaces": interfaces })));
     assert_eq!(interface.url.as_deref(), Some("rpc"));
-    assert_eq!(value(exchange(&claimed_after(json!([])), &interface, true).0)["method"], "SendMessage");
-    assert_eq!(value(cancellation("t", &interface))["params"], json!({ "id": "t", "tenant": "shop" }));
+    assert_eq!(
+        value(exchange(&claimed_after(json!([])), &interface, true).0)["method"],
+        "SendMessage"
+    );
+    assert_eq!(
+        value(cancellation("t", &interface))["params"],
+        json!({ "id": "t", "tenant": "shop" })
+    );
 }
 
 #[test]
 fn a_later_attempt_follows_the_servers_task_and_does_not_send_the_message_again() {
     for (may_subscribe, method) in [(true, "SubscribeToTask"), (false, "GetTask")] {
-        let (body, _) =
-            exchange(&claimed_after(json!([noted(), step()])), &Interface::WITHOUT_CARD, may_subscribe);
+        let (body, _) = exchange(
+            &claimed_after(json!([noted(), step()])),
+            &Interface::WITHOUT_CARD,
+            may_subscribe,
+        );
         assert_eq!(
             value(body),
             json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": { "id": "t" } })
@@ -76,7 +85,11 @@ fn a_later_attempt_follows_the_servers_task_and_does_not_send_the_message_again(
 
 #[test]
 fn an_answer_goes_to_the_servers_task_in_the_servers_context() {
-    let (body, _) = exchange_after(json!([noted(), wait(input()), answered("city", json!("Oslo"))]));
+    let (body, _) = exchange_after(json!([
+        noted(),
+        wait(input()),
+        answered("city", json!("Oslo"))
+    ]));
     let expected = json!({
         "messageId": format!("{TASK_ID}-3"), "taskId": "t", "contextId": "theirs", "role": "ROLE_USER",
         "parts": [{ "text": "Oslo" }],
@@ -86,14 +99,18 @@ fn an_answer_goes_to_the_servers_task_in_the_servers_context() {
 
 #[test]
 fn the_servers_task_is_recorded_and_kept_by_a_step_before_any_output() {
-    let decoded = decode(json!([]), &[task(in_state("WORKING"), json!([report("It is")]))]);
+    let decoded = decode(
+        json!([]),
+        &[task(in_state("WORKING"), json!([report("It is")]))],
+    );
     assert_eq!(decoded.parts[..2], [noted(), step()]);
     assert_eq!(decoded.parts[2]["text"], "It is");
 }
 
 #[test]
 fn a_task_that_is_followed_again_adds_only_what_the_stream_lacks() {
-    let written = json!({ "type": "text", "text": "It is ", "extra": { "a2a": { "artifactId": "report" } } });
+    let written =
+        json!({ "type": "text", "text": "It is ", "extra": { "a2a": { "artifactId": "report" } } });
     let whole = task(in_state("COMPLETED"), json!([report("It is late.")]));
     let decoded = decode(json!([noted(), written, step()]), &[whole]);
     assert_eq!(Transcript::of(&decoded.parts).text, "late.");
@@ -103,16 +120,30 @@ fn a_task_that_is_followed_again_adds_only_what_the_stream_lacks() {
 #[test]
 fn a_task_that_cannot_be_subscribed_to_is_fetched_until_it_ends() {
     let refusal = json!({ "error": { "code": -32004, "message": "It has ended." } });
-    assert_eq!(decode(json!([noted(), step()]), &[refusal]).outcome, Outcome::NotStreamed);
-    let fetching = exchange(&claimed_after(json!([noted(), step()])), &Interface::WITHOUT_CARD, false);
-    let decoded = Decoded::of(fetching, &[task(in_state("WORKING"), json!([report("It is")]))]);
+    assert_eq!(
+        decode(json!([noted(), step()]), &[refusal]).outcome,
+        Outcome::NotStreamed
+    );
+    let fetching = exchange(
+        &claimed_after(json!([noted(), step()])),
+        &Interface::WITHOUT_CARD,
+        false,
+    );
+    let decoded = Decoded::of(
+        fetching,
+        &[task(in_state("WORKING"), json!([report("It is")]))],
+    );
     assert_eq!(decoded.outcome, Outcome::NotStreamed);
     assert_eq!(types(&decoded.parts), ["text", "step"]);
 }
 
 #[test]
 fn input_required_is_a_question_and_a_rejection_fails_the_task() {
-    let questions = decode(json!([]), &[status_update(status("INPUT_REQUIRED", "Which city?"))]).questions();
+    let questions = decode(
+        json!([]),
+        &[status_update(status("INPUT_REQUIRED", "Which city?"))],
+    )
+    .questions();
     assert_eq!(questions[0]["kind"], "input");
     assert_eq!(questions[0]["prompt"], "Which city?");
     assert_eq!(
@@ -125,15 +156,21 @@ fn input_required_is_a_question_and_a_rejection_fails_the_task() {
 fn a_task_that_still_shows_its_old_question_asks_again_only_if_no_event_follows() {
     let output = || json!([noted(), wait(input()), answered("city", json!("Oslo"))]);
     let stale = task(status("INPUT_REQUIRED", "Which city?"), json!([]));
-    let outcome = decode(output(), &[stale.clone(), status_update(in_state("COMPLETED"))]).outcome;
+    let outcome = decode(
+        output(),
+        &[stale.clone(), status_update(in_state("COMPLETED"))],
+    )
+    .outcome;
     assert_eq!(outcome, Outcome::Completed(None));
     assert_eq!(decode(output(), &[stale]).questions().len(), 1);
 }
 
 #[test]
 fn a_message_in_place_of_a_task_is_the_whole_answer() {
-    let decoded =
-        decode(json!([]), &[json!({ "result": { "message": { "parts": [{ "text": "Hello." }] } } })]);
+    let decoded = decode(
+        json!([]),
+        &[json!({ "result": { "message": { "parts": [{ "text": "Hello." }] } } })],
+    );
     assert_eq!(Transcript::of(&decoded.parts).text, "Hello.");
     assert_eq!(decoded.outcome, Outcome::Completed(None));
 }
@@ -150,11 +187,20 @@ fn an_ended_task_has_only_the_last_version_of_an_artifact() {
     for draft in [
         [update("Let me look. ", false), update("Sunny.", true)],
         [update("Rainy.", false), update("Cloudy.", false)],
-        [status_update(in_state("WORKING")), status_update(status("WORKING", "Sunny."))],
+        [
+            status_update(in_state("WORKING")),
+            status_update(status("WORKING", "Sunny.")),
+        ],
     ] {
-        let last = [update("Sunny.", false), status_update(in_state("COMPLETED"))];
+        let last = [
+            update("Sunny.", false),
+            status_update(in_state("COMPLETED")),
+        ];
         let written = decode(json!([]), &[draft, last].concat()).parts;
         let ended = output_of(&written, Some(&completed()));
-        assert_eq!(ended.parts().iter().map(Part::text).collect::<String>(), "Sunny.");
+        assert_eq!(
+            ended.parts().iter().map(Part::text).collect::<String>(),
+            "Sunny."
+        );
     }
 }

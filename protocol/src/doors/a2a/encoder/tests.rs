@@ -28,7 +28,10 @@ fn get_task(outputs: &[Value], ending: Option<&Ending>) -> Value {
 }
 
 fn states(events: &[Value]) -> Vec<&str> {
-    events.iter().filter_map(|event| event["result"]["statusUpdate"]["status"]["state"].as_str()).collect()
+    events
+        .iter()
+        .filter_map(|event| event["result"]["statusUpdate"]["status"]["state"].as_str())
+        .collect()
 }
 
 /// The text of the artifact `answer` that a client has after these events.
@@ -36,14 +39,24 @@ fn answer(events: &[Value]) -> String {
     let mut text = String::new();
     for event in events {
         let update = &event["result"]["artifactUpdate"];
-        let of_task = event["result"]["task"]["artifacts"].as_array().into_iter().flatten();
-        for artifact in
-            of_task.chain([&update["artifact"]]).filter(|artifact| artifact["artifactId"] == "answer")
+        let of_task = event["result"]["task"]["artifacts"]
+            .as_array()
+            .into_iter()
+            .flatten();
+        for artifact in of_task
+            .chain([&update["artifact"]])
+            .filter(|artifact| artifact["artifactId"] == "answer")
         {
             if update["append"] != true {
                 text.clear();
             }
-            text.extend(artifact["parts"].as_array().unwrap().iter().map(|part| string(&part["text"])));
+            text.extend(
+                artifact["parts"]
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .map(|part| string(&part["text"])),
+            );
         }
     }
     text
@@ -56,16 +69,24 @@ fn a_stream_has_the_task_then_its_text_and_its_states() {
         "messageId": format!("{TASK_ID}-0"), "taskId": TASK_ID, "contextId": "context", "role": "ROLE_USER",
         "parts": [{ "text": "hi" }],
     });
-    let status = json!({ "state": "TASK_STATE_SUBMITTED", "timestamp": "1970-01-01T00:00:00.000Z" });
-    let task = json!({ "id": TASK_ID, "contextId": "context", "status": status, "history": [message] });
-    assert_eq!(events[0], json!({ "jsonrpc": "2.0", "id": 7, "result": { "task": task } }));
+    let status =
+        json!({ "state": "TASK_STATE_SUBMITTED", "timestamp": "1970-01-01T00:00:00.000Z" });
+    let task =
+        json!({ "id": TASK_ID, "contextId": "context", "status": status, "history": [message] });
+    assert_eq!(
+        events[0],
+        json!({ "jsonrpc": "2.0", "id": 7, "result": { "task": task } })
+    );
     for (event, text, append) in [(&events[2], "It ", false), (&events[3], "is.", true)] {
-        let artifact = json!({ "artifactId": "answer", "name": "answer", "parts": [{ "text": text }] });
-        let update =
-            json!({ "taskId": TASK_ID, "contextId": "context", "artifact": artifact, "append": append });
+        let artifact =
+            json!({ "artifactId": "answer", "name": "answer", "parts": [{ "text": text }] });
+        let update = json!({ "taskId": TASK_ID, "contextId": "context", "artifact": artifact, "append": append });
         assert_eq!(event["result"]["artifactUpdate"], update);
     }
-    assert_eq!(states(&events), ["TASK_STATE_WORKING", "TASK_STATE_COMPLETED"]);
+    assert_eq!(
+        states(&events),
+        ["TASK_STATE_WORKING", "TASK_STATE_COMPLETED"]
+    );
 }
 
 #[test]
@@ -84,7 +105,10 @@ fn files_and_data_are_artifacts_and_calls_reasoning_and_sub_agents_are_left_out(
         { "artifactId": "data-2", "name": "plan", "parts": [{ "data": [1] }] },
         { "artifactId": "answer", "name": "answer", "parts": [{ "text": "outer" }] },
     ]);
-    assert_eq!(get_task(&outputs, Some(&completed()))["artifacts"], expected);
+    assert_eq!(
+        get_task(&outputs, Some(&completed()))["artifacts"],
+        expected
+    );
 }
 
 #[test]
@@ -99,10 +123,22 @@ fn a_waiting_task_has_its_prompts_as_text_and_its_questions_as_data() {
 
 #[test]
 fn a_messages_stream_ends_at_a_wait_and_a_subscription_outlasts_it() {
-    let outputs = [wait(input()), answered("city", json!("Oslo")), json!("got Oslo")];
-    let events =
-        |at_wait| follow(TaskEncoder::new(Json::null(), view(None), at_wait), &outputs, Some(&completed()));
-    assert_eq!(states(&events(Flow::End)).last(), Some(&"TASK_STATE_INPUT_REQUIRED"));
+    let outputs = [
+        wait(input()),
+        answered("city", json!("Oslo")),
+        json!("got Oslo"),
+    ];
+    let events = |at_wait| {
+        follow(
+            TaskEncoder::new(Json::null(), view(None), at_wait),
+            &outputs,
+            Some(&completed()),
+        )
+    };
+    assert_eq!(
+        states(&events(Flow::End)).last(),
+        Some(&"TASK_STATE_INPUT_REQUIRED")
+    );
     assert!(states(&events(Flow::Continue)).ends_with(&[
         "TASK_STATE_INPUT_REQUIRED",
         "TASK_STATE_WORKING",
@@ -113,13 +149,19 @@ fn a_messages_stream_ends_at_a_wait_and_a_subscription_outlasts_it() {
 #[test]
 fn each_ending_has_its_state_and_a_failure_has_its_message() {
     let status = |ending| get_task(&[], Some(&ending))["status"].clone();
-    assert_eq!(status(Ending::cancelled(None))["state"], "TASK_STATE_CANCELED");
+    assert_eq!(
+        status(Ending::cancelled(None))["state"],
+        "TASK_STATE_CANCELED"
+    );
     assert_eq!(
         status(Ending::failed(Json::of(&json!({ "type": "rejected" }))))["state"],
         "TASK_STATE_REJECTED"
     );
     assert_eq!(status(failed())["state"], "TASK_STATE_FAILED");
-    assert_eq!(status(failed())["message"]["parts"], json!([{ "text": "It broke." }]));
+    assert_eq!(
+        status(failed())["message"]["parts"],
+        json!([{ "text": "It broke." }])
+    );
 }
 
 #[test]
@@ -127,7 +169,10 @@ fn the_history_has_the_newest_of_the_message_and_the_answers() {
     let output = output_of(&[wait(input()), answered("city", json!("Oslo"))], None);
     let texts = |length| -> Vec<Value> {
         let history = view(length).show(&output).objects("history");
-        history.iter().map(|message| value(message)["parts"][0]["text"].clone()).collect()
+        history
+            .iter()
+            .map(|message| value(message)["parts"][0]["text"].clone())
+            .collect()
     };
     assert_eq!(texts(None), ["hi", "Oslo"]);
     assert_eq!(texts(Some(1)), ["Oslo"]);
@@ -140,17 +185,26 @@ fn an_answer_beyond_4_mib_comes_in_smaller_events_early_and_late() {
     let ending = Ending::completed(Json::of(&long));
     for missed in [0, usize::MAX] {
         let events = join(encoder(), &[], Some(&ending), missed);
-        assert!(events.iter().all(|event| event.to_string().len() < 4 * 1024 * 1024));
+        assert!(
+            events
+                .iter()
+                .all(|event| event.to_string().len() < 4 * 1024 * 1024)
+        );
         assert!(answer(&events) == long);
     }
 }
 
 #[test]
 fn the_answer_comes_whole_as_the_last_chunk_before_the_task_ends_or_waits() {
-    let artifact = json!({ "artifactId": "answer", "name": "answer", "parts": [{ "text": "It is." }] });
+    let artifact =
+        json!({ "artifactId": "answer", "name": "answer", "parts": [{ "text": "It is." }] });
     let whole = json!({ "taskId": TASK_ID, "contextId": "context", "artifact": artifact, "append": false, "lastChunk": true });
     let ended = follow(encoder(), &[json!("It "), json!("is.")], Some(&completed()));
-    let waiting = follow(encoder(), &[json!("It "), json!("is."), wait(input())], None);
+    let waiting = follow(
+        encoder(),
+        &[json!("It "), json!("is."), wait(input())],
+        None,
+    );
     for events in [ended, waiting] {
         assert_eq!(events[events.len() - 2]["result"]["artifactUpdate"], whole);
     }
@@ -159,12 +213,17 @@ fn the_answer_comes_whole_as_the_last_chunk_before_the_task_ends_or_waits() {
 #[test]
 fn a_relayed_servers_last_message_that_repeats_its_artifact_is_only_a_status() {
     let said = json!([{ "text": "Sunny." }]);
-    let status = json!({ "state": "TASK_STATE_COMPLETED", "message": { "messageId": "s", "parts": said } });
-    let task = json!({ "id": "t", "status": status, "artifacts": [{ "artifactId": "a", "parts": said }] });
+    let status =
+        json!({ "state": "TASK_STATE_COMPLETED", "message": { "messageId": "s", "parts": said } });
+    let task =
+        json!({ "id": "t", "status": status, "artifacts": [{ "artifactId": "a", "parts": said }] });
     let exchange = exchange(&claimed_after(json!([])), &Interface::WITHOUT_CARD, true);
     let decoded = Decoded::of(exchange, &[json!({ "result": { "task": task } })]);
     assert_eq!(Transcript::of(&decoded.parts).text, "Sunny.");
-    assert_eq!(get_task(&decoded.parts, Some(&completed()))["status"]["message"]["parts"], said);
+    assert_eq!(
+        get_task(&decoded.parts, Some(&completed()))["status"]["message"]["parts"],
+        said
+    );
 }
 
 proptest! {

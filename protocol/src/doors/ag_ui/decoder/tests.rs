@@ -44,11 +44,14 @@ fn a_run_has_the_history_and_an_id_of_its_own_for_each_attempt() {
 #[test]
 fn a_turn_from_another_door_has_the_state_that_earlier_patches_made() {
     let patch = |operation: &str, path: &str| {
-        let event =
-            json!({ "type": "STATE_DELTA", "delta": [{ "op": operation, "path": path, "value": 2 }] });
+        let event = json!({ "type": "STATE_DELTA", "delta": [{ "op": operation, "path": path, "value": 2 }] });
         json!({ "type": "raw", "protocol": "ag-ui", "event": event })
     };
-    let mut earlier = turn(EARLIER_ID, "one", json!([patch("replace", "/missing"), patch("add", "/log/-")]));
+    let mut earlier = turn(
+        EARLIER_ID,
+        "one",
+        json!([patch("replace", "/missing"), patch("add", "/log/-")]),
+    );
     earlier.options = Some(Json::of(&json!({ "ag-ui": { "state": { "log": [1] } } })));
     assert_eq!(
         body(&claimed(vec![earlier], turn(TASK_ID, "two", json!([]))))["state"],
@@ -58,8 +61,12 @@ fn a_turn_from_another_door_has_the_state_that_earlier_patches_made() {
 
 #[test]
 fn answers_from_any_door_are_sent_as_resume_until_a_step_follows_them() {
-    let mut output =
-        vec![wait(approval()), wait(input()), answered("ok", json!(true)), answered("city", json!("Oslo"))];
+    let mut output = vec![
+        wait(approval()),
+        wait(input()),
+        answered("ok", json!(true)),
+        answered("city", json!("Oslo")),
+    ];
     let expected = json!([
         { "interruptId": "ok", "status": "resolved", "payload": { "approved": true } },
         { "interruptId": "city", "status": "resolved", "payload": "Oslo" },
@@ -94,17 +101,37 @@ fn chunks_need_no_start_or_end_and_a_call_without_a_result_is_put_to_the_client(
         }),
     ];
     assert_eq!(decoded.parts, expected);
-    assert_eq!(decoded.questions(), [json!({ "id": "c", "kind": "tool", "call": "c" })]);
+    assert_eq!(
+        decoded.questions(),
+        [json!({ "id": "c", "kind": "tool", "call": "c" })]
+    );
 }
 
 #[test]
 fn the_message_after_the_last_result_begins_a_step() {
-    let result = |id: &str| json!({ "type": "TOOL_CALL_RESULT", "toolCallId": id, "content": "paid" });
+    let result =
+        |id: &str| json!({ "type": "TOOL_CALL_RESULT", "toolCallId": id, "content": "paid" });
     let said = json!({ "type": "TEXT_MESSAGE_CHUNK", "messageId": "m", "delta": "Done." });
-    let decoded = decode(json!([]), &[call_chunk("c"), call_chunk("d"), result("c"), result("d"), said]);
+    let decoded = decode(
+        json!([]),
+        &[
+            call_chunk("c"),
+            call_chunk("d"),
+            result("c"),
+            result("d"),
+            said,
+        ],
+    );
     assert_eq!(
         types(&decoded.parts),
-        ["tool_call", "tool_call", "tool_result", "tool_result", "step", "text"]
+        [
+            "tool_call",
+            "tool_call",
+            "tool_result",
+            "tool_result",
+            "step",
+            "text"
+        ]
     );
 }
 
@@ -114,9 +141,14 @@ fn an_interrupt_for_a_call_is_an_approval_and_any_other_is_input() {
         { "id": "ok", "reason": "tool_call", "toolCallId": "c" },
         { "id": "city", "reason": "choice", "message": "Which city?" },
     ]);
-    let events = [call_chunk("c"), finished(json!({ "type": "interrupt", "interrupts": interrupts }))];
+    let events = [
+        call_chunk("c"),
+        finished(json!({ "type": "interrupt", "interrupts": interrupts })),
+    ];
     let mut questions = decode(json!([]), &events).questions();
-    questions.iter_mut().for_each(|question| _ = question.as_object_mut().unwrap().remove("extra"));
+    questions
+        .iter_mut()
+        .for_each(|question| _ = question.as_object_mut().unwrap().remove("extra"));
     assert_eq!(questions, [approval(), input()]);
 }
 
@@ -128,11 +160,18 @@ fn a_result_and_a_text_that_are_only_in_a_snapshot_become_parts() {
         { "id": "m", "role": "assistant", "content": "Done." },
     ]);
     let snapshot = json!({ "type": "MESSAGES_SNAPSHOT", "messages": messages });
-    let decoded = decode(json!([call("c")]), &[snapshot.clone(), snapshot, finished(Value::Null)]);
+    let decoded = decode(
+        json!([call("c")]),
+        &[snapshot.clone(), snapshot, finished(Value::Null)],
+    );
     let results = vec![("c".into(), "paid".into())];
     assert_eq!(
         Transcript::of(&decoded.parts),
-        Transcript { text: "Done.".into(), results, ..Transcript::default() }
+        Transcript {
+            text: "Done.".into(),
+            results,
+            ..Transcript::default()
+        }
     );
     assert_eq!(decoded.outcome, Outcome::Completed(None));
 }
@@ -140,10 +179,18 @@ fn a_result_and_a_text_that_are_only_in_a_snapshot_become_parts() {
 #[test]
 fn langgraphs_interrupt_is_a_question_whose_answer_goes_back_as_a_command() {
     let interrupt = json!({ "type": "CUSTOM", "name": "on_interrupt", "value": "Pay?" });
-    let question = decode(json!([]), &[interrupt, finished(Value::Null)]).questions().remove(0);
+    let question = decode(json!([]), &[interrupt, finished(Value::Null)])
+        .questions()
+        .remove(0);
     assert_eq!(question["prompt"], "Pay?");
-    let next = body(&claimed_after(json!([wait(question), answered("on_interrupt", json!("no"))])));
-    assert_eq!(next["forwardedProps"], json!({ "command": { "resume": "no" } }));
+    let next = body(&claimed_after(json!([
+        wait(question),
+        answered("on_interrupt", json!("no"))
+    ])));
+    assert_eq!(
+        next["forwardedProps"],
+        json!({ "command": { "resume": "no" } })
+    );
     assert_eq!(next["resume"], Value::Null);
 }
 
@@ -151,17 +198,29 @@ fn langgraphs_interrupt_is_a_question_whose_answer_goes_back_as_a_command() {
 fn a_runs_result_is_the_output_and_its_errors_code_is_the_failures_type() {
     let outcome = decode(json!([]), &[json!({ "type": "RUN_FINISHED", "result": 7 })]).outcome;
     assert_eq!(outcome, Outcome::Completed(Some(Json::of(&7))));
-    let failure =
-        decode(json!([]), &[json!({ "type": "RUN_ERROR", "code": "quota", "message": "No." })]).failure();
-    assert_eq!(failure, json!({ "error": { "type": "quota", "message": "No." }, "retry": false }));
-    assert_eq!(decode(json!([]), &[finished(json!({ "type": "cancelled" }))]).failure()["retry"], false);
+    let failure = decode(
+        json!([]),
+        &[json!({ "type": "RUN_ERROR", "code": "quota", "message": "No." })],
+    )
+    .failure();
+    assert_eq!(
+        failure,
+        json!({ "error": { "type": "quota", "message": "No." }, "retry": false })
+    );
+    assert_eq!(
+        decode(json!([]), &[finished(json!({ "type": "cancelled" }))]).failure()["retry"],
+        false
+    );
 }
 
 #[test]
 fn an_end_user_does_not_get_instructions_back_in_a_snapshot_and_the_next_run_still_has_them() {
     let mut first = turn(EARLIER_ID, "hi", json!([]));
     first.context = parsed(json!([{ "role": "system", "parts": [text("SECRET")] }]));
-    let run = Claimed { is_of_end_user: true, ..claimed(vec![], first.clone()) };
+    let run = Claimed {
+        is_of_end_user: true,
+        ..claimed(vec![], first.clone())
+    };
     let snapshot = json!({ "type": "MESSAGES_SNAPSHOT", "messages": body(&run)["messages"] });
     assert!(snapshot.to_string().contains("SECRET"));
     let output = json!(Decoded::of(exchange(&run), &[snapshot, finished(Value::Null)]).parts);
@@ -176,20 +235,28 @@ fn an_end_user_does_not_get_instructions_back_in_a_snapshot_and_the_next_run_sti
 #[test]
 fn a_failed_turns_snapshot_does_not_bring_its_file_back() {
     let mut failed = turn(EARLIER_ID, "", json!([]));
-    let file = json!({ "type": "file", "media_type": "image/png", "url": "data:image/png;base64,QUJD" });
+    let file =
+        json!({ "type": "file", "media_type": "image/png", "url": "data:image/png;base64,QUJD" });
     failed.message = parsed(json!({ "parts": [text("look"), file] }));
     let messages = body(&claimed(vec![], failed.clone()))["messages"].clone();
     assert!(messages.to_string().contains("QUJD"));
     let snapshot = json!({ "type": "MESSAGES_SNAPSHOT", "messages": messages });
     failed.parts = parts(json!([{ "type": "raw", "protocol": "ag-ui", "event": snapshot }]));
     failed.status = parsed(json!("failed"));
-    assert!(!body(&claimed(vec![failed], turn(TASK_ID, "hello", json!([])))).to_string().contains("QUJD"));
+    assert!(
+        !body(&claimed(vec![failed], turn(TASK_ID, "hello", json!([]))))
+            .to_string()
+            .contains("QUJD")
+    );
 }
 
 #[test]
 fn a_call_that_is_not_whole_fails_the_attempt() {
     let half = json!({ "type": "TOOL_CALL_CHUNK", "toolCallId": "c", "toolCallName": "pay", "delta": "{\"eur\": 1" });
-    assert_eq!(decode(json!([]), &[half.clone(), finished(Value::Null)]).failure()["retry"], true);
+    assert_eq!(
+        decode(json!([]), &[half.clone(), finished(Value::Null)]).failure()["retry"],
+        true
+    );
     assert_eq!(
         decode(json!([]), &[half, finished(json!({ "type": "cancelled" }))]).failure()["retry"],
         false

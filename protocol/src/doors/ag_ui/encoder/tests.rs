@@ -9,7 +9,10 @@ use crate::doors::fixture::*;
 use crate::doors::relay::Outcome;
 
 fn run(messages: Value) -> Run {
-    Run::read(&parsed(json!({ "threadId": "thread", "runId": "r", "messages": messages }))).unwrap()
+    Run::read(&parsed(
+        json!({ "threadId": "thread", "runId": "r", "messages": messages }),
+    ))
+    .unwrap()
 }
 
 /// The encoder for the run that has made the turn.
@@ -18,7 +21,10 @@ fn encoder() -> RunEncoder {
 }
 
 fn joining() -> RunEncoder {
-    RunEncoder { replays: true, ..RunEncoder::new(&run(json!([])), TASK, true, Respondent::Client) }
+    RunEncoder {
+        replays: true,
+        ..RunEncoder::new(&run(json!([])), TASK, true, Respondent::Client)
+    }
 }
 
 fn id(seq: u64) -> String {
@@ -35,12 +41,19 @@ fn outcome(outputs: &[Value]) -> Value {
 
 fn in_snapshot(messages: &Value) -> Transcript {
     let mut all = Transcript::default();
-    for message in messages.as_array().unwrap().iter().filter(|message| message["subagentRunId"].is_null()) {
+    for message in messages
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|message| message["subagentRunId"].is_null())
+    {
         let content = string(&message["content"]);
         match string(&message["role"]) {
             "assistant" => all.text += content,
             "reasoning" => all.reasoning += content,
-            "tool" => all.results.push((string(&message["toolCallId"]).into(), content.into())),
+            "tool" => all
+                .results
+                .push((string(&message["toolCallId"]).into(), content.into())),
             _ => {}
         }
         for call in message["toolCalls"].as_array().into_iter().flatten() {
@@ -58,7 +71,11 @@ fn shown(events: &[Value]) -> Transcript {
     for event in events {
         let field = |name: &str| string(&event[name]);
         let (sort, stage) = field("type").rsplit_once('_').unwrap_or_default();
-        let id = field(if sort == "TOOL_CALL" { "toolCallId" } else { "messageId" });
+        let id = field(if sort == "TOOL_CALL" {
+            "toolCallId"
+        } else {
+            "messageId"
+        });
         match stage {
             "START" => assert!(open.insert(id), "{event} is a second start"),
             "END" => assert!(open.remove(id), "{event} has no start"),
@@ -106,14 +123,31 @@ fn a_run_has_a_text_the_call_that_belongs_to_it_and_the_result() {
         { "type": "TOOL_CALL_RESULT", "toolCallId": "c", "messageId": id(4), "role": "tool", "content": "paid" },
         { "type": "RUN_FINISHED", "threadId": "thread", "runId": "r" },
     ]);
-    assert_eq!(value(follow(encoder(), &outputs, Some(&Ending::completed(Json::of(&7))))), expected);
+    assert_eq!(
+        value(follow(
+            encoder(),
+            &outputs,
+            Some(&Ending::completed(Json::of(&7)))
+        )),
+        expected
+    );
 }
 
 #[test]
 fn a_failure_is_an_error_and_a_stop_is_an_outcome() {
-    let last = |ending| follow(encoder(), &[json!("half")], Some(&ending)).pop().unwrap();
-    assert_eq!(last(failed()), json!({ "type": "RUN_ERROR", "message": "It broke.", "code": "broken" }));
-    assert_eq!(last(Ending::cancelled(None))["outcome"], json!({ "type": "cancelled" }));
+    let last = |ending| {
+        follow(encoder(), &[json!("half")], Some(&ending))
+            .pop()
+            .unwrap()
+    };
+    assert_eq!(
+        last(failed()),
+        json!({ "type": "RUN_ERROR", "message": "It broke.", "code": "broken" })
+    );
+    assert_eq!(
+        last(Ending::cancelled(None))["outcome"],
+        json!({ "type": "cancelled" })
+    );
 }
 
 #[test]
@@ -129,7 +163,8 @@ fn files_data_sub_agents_and_steering_have_their_events() {
     ];
     let mut events = follow(encoder(), &outputs, None);
     events.retain(|event| {
-        !["RUN_STARTED", "TEXT_MESSAGE_CONTENT", "TEXT_MESSAGE_END"].contains(&string(&event["type"]))
+        !["RUN_STARTED", "TEXT_MESSAGE_CONTENT", "TEXT_MESSAGE_END"]
+            .contains(&string(&event["type"]))
     });
     let expected = json!([
         { "type": "CUSTOM", "name": "file", "value": { "url": PNG, "media_type": "image/png" } },
@@ -162,8 +197,17 @@ fn approvals_and_input_are_interrupts_and_the_pages_tool_is_a_pending_call() {
 
 #[test]
 fn an_end_user_is_only_told_that_a_question_waits_for_the_owner() {
-    let events = follow(encoder(), &[wait(json!({ "id": "ok", "kind": "approval", "to": "owner" }))], None);
-    assert_eq!(events[1], json!({ "type": "CUSTOM", "name": "waiting", "value": { "for": "owner" } }));
+    let events = follow(
+        encoder(),
+        &[wait(
+            json!({ "id": "ok", "kind": "approval", "to": "owner" }),
+        )],
+        None,
+    );
+    assert_eq!(
+        events[1],
+        json!({ "type": "CUSTOM", "name": "waiting", "value": { "for": "owner" } })
+    );
     assert_eq!(events[2]["outcome"]["interrupts"], Value::Null);
 }
 
@@ -178,7 +222,12 @@ fn raw_events_that_are_out_of_place_are_dropped_and_open_spans_are_closed() {
     ];
     assert_eq!(
         types(&follow(encoder(), &outputs, Some(&completed()))),
-        ["RUN_STARTED", "STEP_STARTED", "STEP_FINISHED", "RUN_FINISHED"]
+        [
+            "RUN_STARTED",
+            "STEP_STARTED",
+            "STEP_FINISHED",
+            "RUN_FINISHED"
+        ]
     );
 }
 
@@ -188,7 +237,8 @@ fn a_run_that_joins_begins_with_the_history_the_state_and_the_open_text() {
     earlier.options = Some(Json::of(&json!({ "ag-ui": { "state": { "n": 1 } } })));
     let mut encoder = joining();
     encoder.set_history(vec![earlier], turn(TASK_ID, "two", json!([])));
-    let patch = json!({ "type": "STATE_DELTA", "delta": [{ "op": "replace", "path": "/n", "value": 2 }] });
+    let patch =
+        json!({ "type": "STATE_DELTA", "delta": [{ "op": "replace", "path": "/n", "value": 2 }] });
     let messages = json!([
         { "id": format!("{EARLIER_ID}-0"), "role": "user", "content": "one" },
         { "id": format!("{EARLIER_ID}-1"), "role": "assistant", "content": "1" },
@@ -203,17 +253,37 @@ fn a_run_that_joins_begins_with_the_history_the_state_and_the_open_text() {
         json!({ "type": "TEXT_MESSAGE_CONTENT", "messageId": id(2), "delta": "first " }),
         json!({ "type": "TEXT_MESSAGE_CONTENT", "messageId": id(2), "delta": "second" }),
     ];
-    assert_eq!(join(encoder, &[raw(patch), json!("first "), json!("second")], None, 2)[1..], expected);
+    assert_eq!(
+        join(
+            encoder,
+            &[raw(patch), json!("first "), json!("second")],
+            None,
+            2
+        )[1..],
+        expected
+    );
 }
 
 #[test]
 fn a_run_that_joins_at_an_approval_gets_the_newest_message_as_events() {
-    let outputs =
-        [json!({ "type": "reasoning", "text": "Hm." }), json!("Well."), call("c"), wait(approval())];
+    let outputs = [
+        json!({ "type": "reasoning", "text": "Hm." }),
+        json!("Well."),
+        call("c"),
+        wait(approval()),
+    ];
     let events = join(joining(), &outputs, None, outputs.len());
     let expected = [
-        ["REASONING_MESSAGE_START", "REASONING_MESSAGE_CONTENT", "REASONING_MESSAGE_END"],
-        ["TEXT_MESSAGE_START", "TEXT_MESSAGE_CONTENT", "TEXT_MESSAGE_END"],
+        [
+            "REASONING_MESSAGE_START",
+            "REASONING_MESSAGE_CONTENT",
+            "REASONING_MESSAGE_END",
+        ],
+        [
+            "TEXT_MESSAGE_START",
+            "TEXT_MESSAGE_CONTENT",
+            "TEXT_MESSAGE_END",
+        ],
         ["TOOL_CALL_START", "TOOL_CALL_ARGS", "TOOL_CALL_END"],
     ];
     assert_eq!(types(&events)[2..11], *expected.as_flattened());
@@ -223,7 +293,10 @@ fn a_run_that_joins_at_an_approval_gets_the_newest_message_as_events() {
 #[test]
 fn a_client_that_has_not_asked_for_a_replay_gets_no_finished_call_as_events() {
     let outputs = [json!("Well."), call("c"), wait(approval())];
-    let plain = RunEncoder { replays: false, ..joining() };
+    let plain = RunEncoder {
+        replays: false,
+        ..joining()
+    };
     let events = join(plain, &outputs, None, outputs.len());
     assert_eq!(events[1]["messages"][0]["content"], "Well.");
     assert!(!types(&events).contains(&"TOOL_CALL_END"), "{events:?}");
@@ -239,13 +312,15 @@ fn the_snapshot_has_all_text_if_the_task_has_ended_or_the_client_has_the_message
         assert!(!types(&events).contains(&"TEXT_MESSAGE_CONTENT"));
     }
     let events = join(joining(), &[json!("whole")], Some(&completed()), 2);
-    assert_eq!(types(&events), ["RUN_STARTED", "MESSAGES_SNAPSHOT", "RUN_FINISHED"]);
+    assert_eq!(
+        types(&events),
+        ["RUN_STARTED", "MESSAGES_SNAPSHOT", "RUN_FINISHED"]
+    );
 }
 
 #[test]
 fn a_restarts_snapshot_is_repeated_after_the_start_of_a_text_with_another_id() {
-    let named =
-        |text: &str| json!({ "type": "text", "text": text, "extra": { "ag-ui": { "messageId": "m" } } });
+    let named = |text: &str| json!({ "type": "text", "text": text, "extra": { "ag-ui": { "messageId": "m" } } });
     for (lost, next) in [
         (json!("lost"), json!("again")),
         (json!("lost"), call("c")),
@@ -255,9 +330,13 @@ fn a_restarts_snapshot_is_repeated_after_the_start_of_a_text_with_another_id() {
         let outputs = [lost, Value::Null, next];
         let events = follow(encoder(), &outputs, Some(&completed()));
         let lost_id = &events[1]["messageId"];
-        let other = |event: &Value| event["type"] == "TEXT_MESSAGE_START" && event["messageId"] != *lost_id;
+        let other =
+            |event: &Value| event["type"] == "TEXT_MESSAGE_START" && event["messageId"] != *lost_id;
         let after_start = &events[events.iter().position(other).unwrap()..];
-        assert!(types(after_start).contains(&"MESSAGES_SNAPSHOT"), "{outputs:?}");
+        assert!(
+            types(after_start).contains(&"MESSAGES_SNAPSHOT"),
+            "{outputs:?}"
+        );
         let (shown, written) = (shown(&events), Transcript::of(&outputs));
         assert_eq!((shown.text, shown.calls), (written.text, written.calls));
     }
@@ -268,16 +347,34 @@ fn a_client_that_shows_its_decision_as_a_result_is_not_up_to_date() {
     let answer = json!({ "id": id(1), "role": "assistant" });
     let with_result =
         run(json!([answer, { "id": "own", "role": "tool", "toolCallId": "c", "content": "true" }]));
-    assert!(!is_up_to_date(&with_result, TASK, &parts(json!([call("c"), wait(approval())]))));
-    assert!(is_up_to_date(&with_result, TASK, &parts(json!([call("c"), wait(client_tool())]))));
+    assert!(!is_up_to_date(
+        &with_result,
+        TASK,
+        &parts(json!([call("c"), wait(approval())]))
+    ));
+    assert!(is_up_to_date(
+        &with_result,
+        TASK,
+        &parts(json!([call("c"), wait(client_tool())]))
+    ));
 }
 
 #[test]
 fn a_restart_blanks_discarded_reasoning_which_a_snapshot_without_any_would_leave() {
-    let outputs = [json!({ "type": "reasoning", "text": "Hm." }), Value::Null, json!("again")];
+    let outputs = [
+        json!({ "type": "reasoning", "text": "Hm." }),
+        Value::Null,
+        json!("again"),
+    ];
     let events = follow(encoder(), &outputs, None);
-    let snapshot = events.iter().find(|event| event["type"] == "MESSAGES_SNAPSHOT").unwrap();
-    assert_eq!(snapshot["messages"], json!([{ "id": id(1), "role": "reasoning", "content": "" }]));
+    let snapshot = events
+        .iter()
+        .find(|event| event["type"] == "MESSAGES_SNAPSHOT")
+        .unwrap();
+    assert_eq!(
+        snapshot["messages"],
+        json!([{ "id": id(1), "role": "reasoning", "content": "" }])
+    );
 }
 
 #[test]
@@ -287,7 +384,11 @@ fn a_client_is_up_to_date_if_it_has_the_last_message_and_nothing_follows_the_wai
     assert!(is_up_to_date(&with_answer, TASK, &waiting));
     assert!(!is_up_to_date(&run(json!([])), TASK, &waiting));
     let data = json!({ "type": "data", "name": "plan", "data": 1 });
-    assert!(!is_up_to_date(&with_answer, TASK, &parts(json!([text("Well."), wait(input()), data]))));
+    assert!(!is_up_to_date(
+        &with_answer,
+        TASK,
+        &parts(json!([text("Well."), wait(input()), data]))
+    ));
 }
 
 proptest! {

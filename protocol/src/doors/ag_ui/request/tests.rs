@@ -24,14 +24,18 @@ fn tool_message() -> Value {
 }
 
 fn resumed(question: Value, status: &str, payload: Value) -> Value {
-    let run =
-        run(json!({ "resume": [{ "interruptId": question["id"], "status": status, "payload": payload }] }));
+    let run = run(
+        json!({ "resume": [{ "interruptId": question["id"], "status": status, "payload": payload }] }),
+    );
     answer_fields(&run.answer(&parsed(question)).unwrap())
 }
 
 #[test]
 fn a_last_message_of_the_user_makes_a_turn_whose_key_is_the_runs_id() {
-    let last = run(json!({ "messages": [user("m")], "state": { "n": 1 } })).new_message().unwrap().unwrap();
+    let last = run(json!({ "messages": [user("m")], "state": { "n": 1 } }))
+        .new_message()
+        .unwrap()
+        .unwrap();
     let expected = json!({
         "text": "hi",
         "message": { "id": "m", "parts": [text("hi")] },
@@ -45,8 +49,18 @@ fn a_last_message_of_the_user_makes_a_turn_whose_key_is_the_runs_id() {
 #[test]
 fn a_run_that_ends_with_an_answer_or_a_steering_message_makes_no_turn() {
     let steering = user(&format!("{TASK_ID}-3"));
-    for messages in [json!([]), json!([user("m"), { "role": "assistant" }]), json!([user("m"), steering])] {
-        assert!(run(json!({ "messages": messages })).new_message().unwrap().is_none(), "{messages}");
+    for messages in [
+        json!([]),
+        json!([user("m"), { "role": "assistant" }]),
+        json!([user("m"), steering]),
+    ] {
+        assert!(
+            run(json!({ "messages": messages }))
+                .new_message()
+                .unwrap()
+                .is_none(),
+            "{messages}"
+        );
     }
 }
 
@@ -63,9 +77,17 @@ fn media_become_files_in_the_form_of_1_0_and_in_the_older_one() {
             "https://example.com/a",
             "audio/*",
         ),
-        (json!({ "type": "binary", "data": "AA==", "mimeType": "image/png" }), PNG, "image/png"),
+        (
+            json!({ "type": "binary", "data": "AA==", "mimeType": "image/png" }),
+            PNG,
+            "image/png",
+        ),
     ] {
-        let parts = value(read_message(&parsed(json!({ "role": "user", "content": [item] }))).unwrap().parts);
+        let parts = value(
+            read_message(&parsed(json!({ "role": "user", "content": [item] })))
+                .unwrap()
+                .parts,
+        );
         assert_eq!(parts[0]["url"], url);
         assert_eq!(parts[0]["media_type"], media_type);
     }
@@ -74,7 +96,8 @@ fn media_become_files_in_the_form_of_1_0_and_in_the_older_one() {
 #[test]
 fn a_files_name_is_in_its_metadata() {
     let source = json!({ "type": "data", "value": "AA==", "mimeType": "image/png" });
-    let content = json!([{ "type": "image", "source": source, "metadata": { "filename": "a.png" } }]);
+    let content =
+        json!([{ "type": "image", "source": source, "metadata": { "filename": "a.png" } }]);
     let read = read_message(&parsed(json!({ "role": "user", "content": content }))).unwrap();
     assert_eq!(value(read.parts)[0]["name"], "a.png");
     let from_rest =
@@ -88,13 +111,28 @@ fn a_malformed_run_is_refused_by_its_field() {
         (json!({ "messages": 7 }), "messages"),
         (json!({ "messages": [7] }), "messages"),
         (json!({ "messages": [user("m"), {}] }), "messages[1].role"),
-        (json!({ "messages": [{ "role": "user", "content": [{ "type": "text" }] }] }), "messages[0].text"),
-        (json!({ "resume": [{ "interruptId": "ok" }] }), "resume[0].status"),
+        (
+            json!({ "messages": [{ "role": "user", "content": [{ "type": "text" }] }] }),
+            "messages[0].text",
+        ),
+        (
+            json!({ "resume": [{ "interruptId": "ok" }] }),
+            "resume[0].status",
+        ),
     ] {
-        assert_eq!(invalid_field(read(body).and_then(|run| run.new_message())), field);
+        assert_eq!(
+            invalid_field(read(body).and_then(|run| run.new_message())),
+            field
+        );
     }
-    assert_eq!(invalid_field(Run::read(&parsed(json!({ "runId": "r" })))), "threadId");
-    assert_eq!(invalid_field(Run::read(&parsed(json!({ "threadId": "t" })))), "runId");
+    assert_eq!(
+        invalid_field(Run::read(&parsed(json!({ "runId": "r" })))),
+        "threadId"
+    );
+    assert_eq!(
+        invalid_field(Run::read(&parsed(json!({ "threadId": "t" })))),
+        "runId"
+    );
 }
 
 #[test]
@@ -107,13 +145,19 @@ fn only_resolved_with_true_or_approved_true_approves() {
         ("resolved", json!(null), false),
         ("cancelled", json!(true), false),
     ] {
-        assert_eq!(resumed(approval(), status, payload), json!({ "question": "ok", "value": is_approved }));
+        assert_eq!(
+            resumed(approval(), status, payload),
+            json!({ "question": "ok", "value": is_approved })
+        );
     }
 }
 
 #[test]
 fn other_input_is_answered_by_the_payload_or_cancelled() {
-    assert_eq!(resumed(input(), "resolved", json!("Oslo")), json!({ "question": "city", "value": "Oslo" }));
+    assert_eq!(
+        resumed(input(), "resolved", json!("Oslo")),
+        json!({ "question": "city", "value": "Oslo" })
+    );
     assert_eq!(
         resumed(input(), "cancelled", json!("Oslo")),
         json!({ "question": "city", "error": "cancelled" })
@@ -122,10 +166,16 @@ fn other_input_is_answered_by_the_payload_or_cancelled() {
 
 #[test]
 fn a_tool_message_answers_its_call_also_before_a_new_message_but_approves_nothing() {
-    for messages in [json!([user("a"), tool_message()]), json!([user("a"), tool_message(), user("b")])] {
+    for messages in [
+        json!([user("a"), tool_message()]),
+        json!([user("a"), tool_message(), user("b")]),
+    ] {
         let run = run(json!({ "messages": messages }));
         let answer = run.answer(&parsed(client_tool())).unwrap();
-        assert_eq!(answer_fields(&answer), json!({ "question": "run", "value": "Oslo" }));
+        assert_eq!(
+            answer_fields(&answer),
+            json!({ "question": "run", "value": "Oslo" })
+        );
         assert_eq!(run.answer(&parsed(approval())), None);
     }
 }
@@ -139,8 +189,9 @@ fn a_tool_message_of_an_earlier_turn_answers_nothing() {
 
 #[test]
 fn langgraphs_command_answers_only_langgraphs_interrupt() {
-    let interrupt =
-        langgraph::question(&parsed(json!({ "type": "CUSTOM", "name": "on_interrupt", "value": "Pay?" })));
+    let interrupt = langgraph::question(&parsed(
+        json!({ "type": "CUSTOM", "name": "on_interrupt", "value": "Pay?" }),
+    ));
     let run = run(json!({ "forwardedProps": { "command": { "resume": "yes" } } }));
     assert!(run.resumes());
     assert_eq!(value(run.answer(&interrupt.unwrap()).unwrap().value), "yes");

@@ -36,10 +36,17 @@ fn a_new_turn_is_posted_as_use_chat_would_post_it() {
 
 #[test]
 fn an_answered_turn_is_posted_as_the_assistants_message_with_the_decision() {
-    let claimed = claimed_after(json!([call("c"), wait(approval()), answered("ok", json!(true))]));
+    let claimed = claimed_after(json!([
+        call("c"),
+        wait(approval()),
+        answered("ok", json!(true))
+    ]));
     let body = value(exchange(&claimed).0);
     assert_eq!(body["messageId"], TASK_ID);
-    assert_eq!(body["message"]["parts"][1]["approval"], json!({ "id": "ok", "approved": true }));
+    assert_eq!(
+        body["message"]["parts"][1]["approval"],
+        json!({ "id": "ok", "approved": true })
+    );
 }
 
 #[test]
@@ -47,7 +54,10 @@ fn the_arguments_of_an_mcp_call_reach_the_model_as_text() {
     let mut claimed = claimed_after(json!([]));
     claimed.turn.message =
         parsed(json!({ "parts": [{ "type": "data", "name": "arguments", "data": { "n": 1 } }] }));
-    assert_eq!(value(exchange(&claimed).0)["message"]["parts"], json!([text(r#"{"n":1}"#)]));
+    assert_eq!(
+        value(exchange(&claimed).0)["message"]["parts"],
+        json!([text(r#"{"n":1}"#)])
+    );
 }
 
 #[test]
@@ -65,19 +75,38 @@ fn reasoning_keeps_its_signature_and_an_open_text_ends_with_the_response() {
         json!({ "type": "reasoning", "id": "r", "text": "Hm.", "done": true, "extra": { "ai-sdk": signed } }),
         json!({ "type": "text", "id": "0", "text": "Hello.", "done": true }),
     ];
-    assert_eq!(decode(&events), Decoded { parts, outcome: Outcome::Completed(None) });
+    assert_eq!(
+        decode(&events),
+        Decoded {
+            parts,
+            outcome: Outcome::Completed(None)
+        }
+    );
 }
 
 #[test]
 fn results_are_kept_by_a_step_before_the_model_is_heard_again() {
-    let decoded = decode(&[event("start-step"), available("c"), output("c"), event("finish-step")]);
-    assert_eq!(types(&decoded.parts), ["step", "tool_call", "tool_result", "step"]);
+    let decoded = decode(&[
+        event("start-step"),
+        available("c"),
+        output("c"),
+        event("finish-step"),
+    ]);
+    assert_eq!(
+        types(&decoded.parts),
+        ["step", "tool_call", "tool_result", "step"]
+    );
     assert_eq!(decoded.parts[1..3], [call("c"), result("c", "paid")]);
 }
 
 #[test]
 fn a_response_that_ends_on_results_may_be_continued() {
-    let first_step = [event("start-step"), available("c"), output("c"), event("finish-step")];
+    let first_step = [
+        event("start-step"),
+        available("c"),
+        output("c"),
+        event("finish-step"),
+    ];
     let outcome = |rest: &[Value]| decode(&[&first_step[..], rest].concat()).outcome;
     assert_eq!(outcome(&[event("finish")]), Outcome::AfterTools);
     assert_eq!(
@@ -88,21 +117,46 @@ fn a_response_that_ends_on_results_may_be_continued() {
 
 #[test]
 fn approvals_and_calls_without_a_result_become_questions() {
-    let decoded = decode(&[available("c"), available("d"), approval_request(), event("finish")]);
-    assert_eq!(decoded.questions(), [approval(), json!({ "id": "d", "kind": "tool", "call": "d" })]);
+    let decoded = decode(&[
+        available("c"),
+        available("d"),
+        approval_request(),
+        event("finish"),
+    ]);
+    assert_eq!(
+        decoded.questions(),
+        [
+            approval(),
+            json!({ "id": "d", "kind": "tool", "call": "d" })
+        ]
+    );
 }
 
 #[test]
 fn an_approval_that_the_server_decides_itself_is_no_question() {
-    let response = json!({ "type": "tool-approval-response", "approvalId": "ok", "approved": true });
-    let decoded = decode(&[available("c"), approval_request(), response, output("c"), event("finish")]);
+    let response =
+        json!({ "type": "tool-approval-response", "approvalId": "ok", "approved": true });
+    let decoded = decode(&[
+        available("c"),
+        approval_request(),
+        response,
+        output("c"),
+        event("finish"),
+    ]);
     assert_eq!(decoded.outcome, Outcome::AfterTools);
 }
 
 #[test]
 fn a_call_that_the_server_repeats_after_its_approval_is_written_once() {
-    let claimed = claimed_after(json!([call("c"), wait(approval()), answered("ok", json!(true))]));
-    let decoded = Decoded::of(exchange(&claimed), &[available("c"), output("c"), event("finish")]);
+    let claimed = claimed_after(json!([
+        call("c"),
+        wait(approval()),
+        answered("ok", json!(true))
+    ]));
+    let decoded = Decoded::of(
+        exchange(&claimed),
+        &[available("c"), output("c"), event("finish")],
+    );
     assert_eq!(types(&decoded.parts), ["tool_result", "step"]);
 }
 
@@ -110,10 +164,14 @@ fn a_call_that_the_server_repeats_after_its_approval_is_written_once() {
 fn an_input_that_the_servers_schema_has_completed_is_kept_beside_the_streamed_one() {
     let streamed = |arguments: &str| {
         let start = json!({ "type": "tool-input-start", "toolCallId": "c", "toolName": "pay" });
-        let delta = json!({ "type": "tool-input-delta", "toolCallId": "c", "inputTextDelta": arguments });
+        let delta =
+            json!({ "type": "tool-input-delta", "toolCallId": "c", "inputTextDelta": arguments });
         decode(&[start, delta, available("c")]).parts.remove(0)
     };
-    assert_eq!(streamed("{}")["extra"], json!({ "ai-sdk": { "input": { "eur": 10 } } }));
+    assert_eq!(
+        streamed("{}")["extra"],
+        json!({ "ai-sdk": { "input": { "eur": 10 } } })
+    );
     assert_eq!(streamed(r#"{ "eur": 10 }"#)["extra"], Value::Null);
 }
 
@@ -134,7 +192,10 @@ fn an_answer_that_ends_in_an_error_fails_the_attempt_and_a_filter_is_shown() {
     let ending = |reason: &str| decode(&[json!({ "type": "finish", "finishReason": reason })]);
     assert_eq!(ending("error").failure()["retry"], true);
     assert_eq!(ending("interrupted").failure()["retry"], true);
-    assert_eq!(Transcript::of(&ending("content-filter").parts).text, FILTERED);
+    assert_eq!(
+        Transcript::of(&ending("content-filter").parts).text,
+        FILTERED
+    );
 }
 
 #[test]

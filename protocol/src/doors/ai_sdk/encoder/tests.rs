@@ -48,7 +48,9 @@ fn shown(events: &[Value]) -> Transcript {
             ("text", "delta") => all.text += field("delta"),
             ("reasoning", "delta") => all.reasoning += field("delta"),
             ("tool", "input-start") => all.calls.push((call.into(), String::new())),
-            ("tool", _) if all.calls.iter().all(|(id, _)| id != call) => panic!("{event} has no call"),
+            ("tool", _) if all.calls.iter().all(|(id, _)| id != call) => {
+                panic!("{event} has no call")
+            }
             ("tool", "input-delta") => all.add_arguments(call, field("inputTextDelta")),
             ("tool", "output-available") => all.results.push((call.into(), field("output").into())),
             _ => {}
@@ -61,16 +63,25 @@ fn shown(events: &[Value]) -> Transcript {
 /// What a page shows that loads the ended task as history.
 fn loaded(outputs: &[Value]) -> Transcript {
     let parts = output_of(outputs, Some(&completed())).parts().to_vec();
-    let messages: Vec<_> = Turn { parts, ..turn(TASK_ID, "hi", json!([])) }.into_messages().collect();
+    let messages: Vec<_> = Turn {
+        parts,
+        ..turn(TASK_ID, "hi", json!([]))
+    }
+    .into_messages()
+    .collect();
     let mut all = Transcript::default();
-    for part in value(ui_messages(&messages, Respondent::Client, &[]))[1]["parts"].as_array().unwrap() {
+    for part in value(ui_messages(&messages, Respondent::Client, &[]))[1]["parts"]
+        .as_array()
+        .unwrap()
+    {
         let call = string(&part["toolCallId"]);
         match string(&part["type"]) {
             "text" => all.text += string(&part["text"]),
             "reasoning" => all.reasoning += string(&part["text"]),
             "tool-pay" => {
                 all.calls.push((call.into(), part["input"].to_string()));
-                all.results.push((call.into(), string(&part["output"]).into()));
+                all.results
+                    .push((call.into(), string(&part["output"]).into()));
             }
             _ => {}
         }
@@ -80,7 +91,13 @@ fn loaded(outputs: &[Value]) -> Transcript {
 
 #[test]
 fn a_call_its_result_and_the_text_after_them_are_two_steps() {
-    let outputs = [call("c"), result("c", "paid"), step(), json!("It "), json!("is.")];
+    let outputs = [
+        call("c"),
+        result("c", "paid"),
+        step(),
+        json!("It "),
+        json!("is."),
+    ];
     let expected = json!([
         { "type": "start", "messageId": TASK_ID },
         { "type": "start-step" },
@@ -97,13 +114,23 @@ fn a_call_its_result_and_the_text_after_them_are_two_steps() {
         { "type": "finish-step" },
         { "type": "finish", "finishReason": "stop" },
     ]);
-    assert_eq!(value(follow(encoder(), &outputs, Some(&completed()))), expected);
+    assert_eq!(
+        value(follow(encoder(), &outputs, Some(&completed()))),
+        expected
+    );
 }
 
 #[test]
 fn a_failed_task_ends_with_an_error_and_a_cancelled_one_with_abort() {
-    let last = |ending| follow(encoder(), &[json!("half")], Some(&ending)).pop().unwrap();
-    assert_eq!(last(failed()), json!({ "type": "error", "errorText": "It broke." }));
+    let last = |ending| {
+        follow(encoder(), &[json!("half")], Some(&ending))
+            .pop()
+            .unwrap()
+    };
+    assert_eq!(
+        last(failed()),
+        json!({ "type": "error", "errorText": "It broke." })
+    );
     assert_eq!(last(Ending::cancelled(None)), json!({ "type": "abort" }));
 }
 
@@ -130,28 +157,65 @@ fn other_input_is_a_call_of_the_tool_question() {
 #[test]
 fn the_client_does_not_wait_for_the_result_of_a_tool_that_asks_while_it_runs() {
     let events = follow(encoder(), &[call("c"), wait(input())], None);
-    assert_eq!(events.iter().rfind(|event| event["toolCallId"] == "c").unwrap()["providerExecuted"], true);
+    assert_eq!(
+        events
+            .iter()
+            .rfind(|event| event["toolCallId"] == "c")
+            .unwrap()["providerExecuted"],
+        true
+    );
 }
 
 #[test]
 fn an_end_user_is_only_told_that_a_question_waits_for_the_owner() {
-    let events = follow(encoder(), &[wait(json!({ "id": "ok", "kind": "approval", "to": "owner" }))], None);
+    let events = follow(
+        encoder(),
+        &[wait(
+            json!({ "id": "ok", "kind": "approval", "to": "owner" }),
+        )],
+        None,
+    );
     assert_eq!(types(&events), ["start", "data-waiting", "finish"]);
-    assert_eq!(events[1], json!({ "type": "data-waiting", "data": { "for": "owner" }, "transient": true }));
+    assert_eq!(
+        events[1],
+        json!({ "type": "data-waiting", "data": { "for": "owner" }, "transient": true })
+    );
 }
 
 #[test]
 fn a_client_that_resumes_does_not_run_a_call_that_has_its_result() {
-    let events = join(encoder(), &[call("done"), result("done", "paid"), call("open")], None, 3);
-    let run = events.iter().filter(|event| event["type"] == "tool-input-available");
-    assert_eq!(run.map(|event| &event["toolCallId"]).collect::<Vec<_>>(), ["open"]);
+    let events = join(
+        encoder(),
+        &[call("done"), result("done", "paid"), call("open")],
+        None,
+        3,
+    );
+    let run = events
+        .iter()
+        .filter(|event| event["type"] == "tool-input-available");
+    assert_eq!(
+        run.map(|event| &event["toolCallId"]).collect::<Vec<_>>(),
+        ["open"]
+    );
 }
 
 #[test]
 fn a_restart_resets_the_step_only_if_the_client_has_discarded_output() {
-    let resets = |outputs: &[Value]| types(&follow(encoder(), outputs, None)).contains(&"reset-step");
-    assert!(resets(&[json!("kept"), step(), json!("lost"), Value::Null, json!("again")]));
-    assert!(!resets(&[json!("kept"), step(), Value::Null, json!("again")]));
+    let resets =
+        |outputs: &[Value]| types(&follow(encoder(), outputs, None)).contains(&"reset-step");
+    assert!(resets(&[
+        json!("kept"),
+        step(),
+        json!("lost"),
+        Value::Null,
+        json!("again")
+    ]));
+    assert!(!resets(&[
+        json!("kept"),
+        step(),
+        Value::Null,
+        json!("again")
+    ]));
 }
 
 #[test]
@@ -163,7 +227,10 @@ fn a_raw_part_passes_unless_its_event_would_make_the_client_throw() {
         raw("ag-ui", "custom"),
         raw("ai-sdk", "source-url"),
     ];
-    assert_eq!(types(&follow(encoder(), &outputs, None)), ["start", "source-url"]);
+    assert_eq!(
+        types(&follow(encoder(), &outputs, None)),
+        ["start", "source-url"]
+    );
 }
 
 #[test]
@@ -180,7 +247,14 @@ fn a_client_that_answers_gets_only_the_parts_that_its_copy_lacks() {
     let events = join(continuing(copy), &outputs, Some(&completed()), 5);
     assert_eq!(
         types(&events),
-        ["start", "text-start", "text-delta", "text-end", "tool-output-available", "finish"]
+        [
+            "start",
+            "text-start",
+            "text-delta",
+            "text-end",
+            "tool-output-available",
+            "finish"
+        ]
     );
     assert_eq!(events[2]["delta"], "Meanwhile.");
 }
@@ -188,24 +262,44 @@ fn a_client_that_answers_gets_only_the_parts_that_its_copy_lacks() {
 #[test]
 fn a_client_whose_copy_has_discarded_text_is_reset_and_gets_its_step_again() {
     let copy = json!([{ "type": "step-start" }, text("lost")]);
-    let events = join(continuing(copy), &[json!("lost"), Value::Null, json!("again")], Some(&completed()), 2);
-    assert_eq!(types(&events), ["start", "reset-step", "text-start", "text-delta", "text-end", "finish"]);
+    let events = join(
+        continuing(copy),
+        &[json!("lost"), Value::Null, json!("again")],
+        Some(&completed()),
+        2,
+    );
+    assert_eq!(
+        types(&events),
+        [
+            "start",
+            "reset-step",
+            "text-start",
+            "text-delta",
+            "text-end",
+            "finish"
+        ]
+    );
     assert_eq!(events[3]["delta"], "again");
 }
 
 #[test]
 fn a_client_that_posts_an_answer_which_ended_on_a_result_gets_an_empty_step() {
-    let tool =
-        json!({ "type": "tool-pay", "toolCallId": "c", "state": "output-available", "output": "paid" });
+    let tool = json!({ "type": "tool-pay", "toolCallId": "c", "state": "output-available", "output": "paid" });
     let encoder = continuing(json!([{ "type": "step-start" }, tool]));
-    let events = join(encoder, &[call("c"), result("c", "paid")], Some(&completed()), usize::MAX);
+    let events = join(
+        encoder,
+        &[call("c"), result("c", "paid")],
+        Some(&completed()),
+        usize::MAX,
+    );
     assert_eq!(types(&events), ["start-step", "start", "finish"]);
 }
 
 #[test]
 fn no_event_has_a_field_at_which_early_clients_throw() {
     let mut signed = call("c");
-    signed["extra"] = json!({ "ai-sdk": { "providerMetadata": { "model": { "signature": "s" } } } });
+    signed["extra"] =
+        json!({ "ai-sdk": { "providerMetadata": { "model": { "signature": "s" } } } });
     let outputs = [
         json!({ "type": "file", "url": PNG, "media_type": "image/png", "name": "a.png" }),
         signed,
@@ -224,9 +318,13 @@ fn no_event_has_a_field_at_which_early_clients_throw() {
 
 #[test]
 fn a_model_servers_token_limit_is_the_finish_reason() {
-    let limit = json!({ "type": "raw", "protocol": "openai", "event": { "finish_reason": "length" } });
+    let limit =
+        json!({ "type": "raw", "protocol": "openai", "event": { "finish_reason": "length" } });
     let last = follow(encoder(), &[json!("half"), limit], Some(&completed())).pop();
-    assert_eq!(last, Some(json!({ "type": "finish", "finishReason": "length" })));
+    assert_eq!(
+        last,
+        Some(json!({ "type": "finish", "finishReason": "length" }))
+    );
 }
 
 proptest! {

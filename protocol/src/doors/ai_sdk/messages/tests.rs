@@ -27,7 +27,13 @@ fn a_turn_is_a_message_of_the_user_and_an_answer_with_its_tasks_id() {
         { "id": format!("{TASK_ID}-0"), "role": "user", "parts": [text("hi")] },
         { "id": TASK_ID, "role": "assistant", "parts": answer },
     ]);
-    assert_eq!(history(json!([call("c"), result("c", "paid"), step(), text("Done.")]), &[]), expected);
+    assert_eq!(
+        history(
+            json!([call("c"), result("c", "paid"), step(), text("Done.")]),
+            &[]
+        ),
+        expected
+    );
 }
 
 #[test]
@@ -59,10 +65,19 @@ fn files_data_a_sub_agents_status_and_steering_are_shown_but_not_the_sub_agents_
 #[test]
 fn an_approval_goes_from_requested_to_responded_to_its_result() {
     let denial = json!({ "type": "tool_result", "call": "c", "denied": true });
-    let output = [call("c"), wait(approval()), answered("ok", json!(false)), denial];
+    let output = [
+        call("c"),
+        wait(approval()),
+        answered("ok", json!(false)),
+        denial,
+    ];
     for (count, state, approval) in [
         (2, "approval-requested", json!({ "id": "ok" })),
-        (3, "approval-responded", json!({ "id": "ok", "approved": false })),
+        (
+            3,
+            "approval-responded",
+            json!({ "id": "ok", "approved": false }),
+        ),
         (4, "output-denied", json!({ "id": "ok", "approved": false })),
     ] {
         let part = tool_part_of(json!(output[..count]), &[TASK]);
@@ -73,7 +88,10 @@ fn an_approval_goes_from_requested_to_responded_to_its_result() {
 
 #[test]
 fn an_unanswered_question_fails_when_its_task_ends() {
-    assert_eq!(tool_part_of(json!([wait(input())]), &[TASK])["state"], "input-available");
+    assert_eq!(
+        tool_part_of(json!([wait(input())]), &[TASK])["state"],
+        "input-available"
+    );
     let ended = tool_part_of(json!([wait(input())]), &[]);
     assert_eq!(ended["state"], "output-error");
     assert_eq!(ended["errorText"], "the task ended without an answer");
@@ -85,6 +103,13 @@ fn a_relayed_servers_metadata_is_merged_at_every_depth() {
         let event = json!({ "type": "message-metadata", "messageMetadata": { "seen": seen } });
         json!({ "type": "raw", "protocol": "ai-sdk", "event": event })
     };
-    let output = json!([metadata(json!({ "start": 1 })), text("a"), metadata(json!({ "finish": 2 }))]);
-    assert_eq!(history(output, &[])[1]["metadata"], json!({ "seen": { "start": 1, "finish": 2 } }));
+    let output = json!([
+        metadata(json!({ "start": 1 })),
+        text("a"),
+        metadata(json!({ "finish": 2 }))
+    ]);
+    assert_eq!(
+        history(output, &[])[1]["metadata"],
+        json!({ "seen": { "start": 1, "finish": 2 } })
+    );
 }

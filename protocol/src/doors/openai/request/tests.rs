@@ -56,7 +56,10 @@ fn images_and_files_become_file_parts() {
         { "type": "file", "url": "https://example.com/a", "media_type": "image/*", "extra": { "openai": { "detail": "low" } } },
         { "type": "file", "url": "data:application/pdf;base64,AA==", "media_type": "application/pdf", "name": "a.pdf" },
     ]);
-    assert_eq!(worker_input(&request.task(true).unwrap())["message"]["parts"], expected);
+    assert_eq!(
+        worker_input(&request.task(true).unwrap())["message"]["parts"],
+        expected
+    );
 }
 
 #[test]
@@ -69,8 +72,16 @@ fn a_malformed_request_is_refused_by_its_field() {
         ("messages", json!(7), "messages"),
         ("messages", json!([7]), "messages"),
         ("messages", json!([{}]), "messages[0].role"),
-        ("messages", json!([said("user", "a"), said("tool", "b")]), "messages[1].tool_call_id"),
-        ("messages", json!([{ "role": "user", "content": [{ "type": "text" }] }]), "messages[0].text"),
+        (
+            "messages",
+            json!([said("user", "a"), said("tool", "b")]),
+            "messages[1].tool_call_id",
+        ),
+        (
+            "messages",
+            json!([{ "role": "user", "content": [{ "type": "text" }] }]),
+            "messages[0].text",
+        ),
     ] {
         let mut body = json!({ "model": "code", "messages": [said("user", "hi")] });
         body[name] = misfit;
@@ -82,15 +93,20 @@ fn a_malformed_request_is_refused_by_its_field() {
 fn only_a_backend_may_begin_a_task_with_a_last_message_that_is_not_the_users() {
     let request = read(json!([said("user", "hi"), said("assistant", "Well,")]));
     assert_eq!(invalid_field(request.task(false)), "messages");
-    assert_eq!(worker_input(&request.task(true).unwrap())["context"][1]["parts"], json!([text("Well,")]));
+    assert_eq!(
+        worker_input(&request.task(true).unwrap())["context"][1]["parts"],
+        json!([text("Well,")])
+    );
 }
 
 #[test]
 fn a_tools_result_continues_the_task_after_the_wait_that_it_answers() {
     let request = read(tool_round("You help.", 1));
     assert_eq!(request.continued(), Some(TASK));
-    let (answers, after_seq) =
-        request.answers(TASK, &parts(json!([wait(input()), call("c"), wait(client_tool())])));
+    let (answers, after_seq) = request.answers(
+        TASK,
+        &parts(json!([wait(input()), call("c"), wait(client_tool())])),
+    );
     assert_eq!(
         answers.iter().map(answer_fields).collect::<Vec<_>>(),
         [json!({ "question": "run", "value": "Oslo" })]
@@ -100,8 +116,8 @@ fn a_tools_result_continues_the_task_after_the_wait_that_it_answers() {
 
 #[test]
 fn a_tools_result_approves_nothing() {
-    let (answers, _) =
-        read(tool_round("You help.", 0)).answers(TASK, &parts(json!([call("c"), wait(approval())])));
+    let (answers, _) = read(tool_round("You help.", 0))
+        .answers(TASK, &parts(json!([call("c"), wait(approval())])));
     assert_eq!(answers, []);
 }
 
@@ -112,7 +128,13 @@ fn a_calls_id_has_at_most_40_characters_and_an_earlier_releases_id_still_names_i
     messages[3]["tool_call_id"] = json!(format!("call_{TASK_ID}_0"));
     let request = read(messages);
     assert_eq!(request.continued(), Some(TASK));
-    assert_eq!(request.answers(TASK, &parts(json!([call("c"), wait(client_tool())]))).0.len(), 1);
+    assert_eq!(
+        request
+            .answers(TASK, &parts(json!([call("c"), wait(client_tool())])))
+            .0
+            .len(),
+        1
+    );
 }
 
 /// A caller's messages at the second of two rounds.
@@ -134,9 +156,14 @@ fn two_rounds() -> Value {
 
 /// Whether a request departs from the task that has written the replies of [`two_rounds`].
 fn departs(request: &Request, is_trusted: bool) -> bool {
-    let first = read(json!([said("system", "You help."), said("user", "where")])).task(is_trusted).unwrap();
+    let first = read(json!([said("system", "You help."), said("user", "where")]))
+        .task(is_trusted)
+        .unwrap();
     let (input, _) = first.read(is_trusted, &Limits::default()).unwrap();
-    let mut task = Task { input: Json::of(&input), ..task_asking(json!([])) };
+    let mut task = Task {
+        input: Json::of(&input),
+        ..task_asking(json!([]))
+    };
     task.queue.as_mut().unwrap().links.has_message = true;
     let again = wait(json!({ "id": "again", "kind": "tool", "call": "d" }));
     let output = json!([
@@ -169,19 +196,31 @@ fn any_change_to_what_the_model_would_read_departs_from_the_task() {
         ] {
             assert!(departs(&changed(pointer, new), is_trusted), "{pointer}");
         }
-        assert!(departs(&Request { model: "sales".into(), ..read(two_rounds()) }, is_trusted));
+        assert!(departs(
+            &Request {
+                model: "sales".into(),
+                ..read(two_rounds())
+            },
+            is_trusted
+        ));
         // An end user's instructions never reach the model.
-        assert_eq!(departs(&changed("/0/content", json!("You sell.")), is_trusted), is_trusted);
+        assert_eq!(
+            departs(&changed("/0/content", json!("You sell.")), is_trusted),
+            is_trusted
+        );
     }
 }
 
 #[test]
 fn messages_that_a_client_has_only_written_anew_continue_the_task() {
-    let cached = json!([{ "type": "text", "text": "where", "cache_control": { "type": "ephemeral" } }]);
+    let cached =
+        json!([{ "type": "text", "text": "where", "cache_control": { "type": "ephemeral" } }]);
     for is_trusted in [true, false] {
-        for request in
-            [read(two_rounds()), changed("/1/content", cached.clone()), changed("/2/content", Value::Null)]
-        {
+        for request in [
+            read(two_rounds()),
+            changed("/1/content", cached.clone()),
+            changed("/2/content", Value::Null),
+        ] {
             assert!(!departs(&request, is_trusted));
         }
     }
@@ -213,7 +252,10 @@ fn a_file_that_the_task_has_as_a_reference_is_compared_as_it_was_sent() {
     };
     let mut input = worker_input(&read(with_image(PNG)[..2].into()).task(true).unwrap());
     input["message"]["parts"][0]["url"] = format!("muster:file:{TASK_ID}").into();
-    let mut task = Task { input: Json::of(&input), ..task_asking(json!([])) };
+    let mut task = Task {
+        input: Json::of(&input),
+        ..task_asking(json!([]))
+    };
     task.queue.as_mut().unwrap().links.has_message = true;
     let locate = json!({ "type": "tool_call", "id": "c", "name": "locate", "arguments": "{}" });
     let written = parts(json!([locate, wait(client_tool())]));

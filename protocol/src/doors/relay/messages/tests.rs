@@ -13,7 +13,11 @@ use crate::limits::Limits;
 use crate::tasks::record::Ending;
 
 fn for_openai(claimed: &Claimed) -> Vec<Value> {
-    parsed(openai::decoder::exchange(claimed, "small").0.json("messages"))
+    parsed(
+        openai::decoder::exchange(claimed, "small")
+            .0
+            .json("messages"),
+    )
 }
 
 fn for_ai_sdk(claimed: &Claimed) -> Vec<Value> {
@@ -29,7 +33,10 @@ fn items(list: &Value) -> &[Value] {
 }
 
 fn roles(messages: &[Value]) -> Vec<&str> {
-    messages.iter().map(|message| string(&message["role"])).collect()
+    messages
+        .iter()
+        .map(|message| string(&message["role"]))
+        .collect()
 }
 
 fn file(media_type: &str, url: &str) -> Value {
@@ -50,17 +57,30 @@ fn converted(messages: &[Value]) -> Vec<Value> {
     for message in messages {
         for step in items(&message["parts"]).split(|part| part["type"] == "step-start") {
             let is_said = |part: &&Value| {
-                part["type"] == "file" || part["type"] == "text" && !string(&part["text"]).trim().is_empty()
+                part["type"] == "file"
+                    || part["type"] == "text" && !string(&part["text"]).trim().is_empty()
             };
             let content: Vec<&Value> = step.iter().filter(is_said).collect();
-            let tools: Vec<&Value> = step.iter().filter(|part| part["toolCallId"].is_string()).collect();
-            if step.iter().any(|part| !string(&part["type"]).starts_with("data-")) {
+            let tools: Vec<&Value> = step
+                .iter()
+                .filter(|part| part["toolCallId"].is_string())
+                .collect();
+            if step
+                .iter()
+                .any(|part| !string(&part["type"]).starts_with("data-"))
+            {
                 let call = |tool: &&Value| json!({ "id": tool["toolCallId"], "function": { "arguments": tool["input"].to_string() } });
                 let calls: Vec<Value> = tools.iter().map(call).collect();
-                converted.push(json!({ "role": message["role"], "content": content, "tool_calls": calls }));
+                converted.push(
+                    json!({ "role": message["role"], "content": content, "tool_calls": calls }),
+                );
             }
-            let ended = tools.iter().filter(|tool| string(&tool["state"]).starts_with("output-"));
-            converted.extend(ended.map(|tool| json!({ "role": "tool", "tool_call_id": tool["toolCallId"] })));
+            let ended = tools
+                .iter()
+                .filter(|tool| string(&tool["state"]).starts_with("output-"));
+            converted.extend(
+                ended.map(|tool| json!({ "role": "tool", "tool_call_id": tool["toolCallId"] })),
+            );
         }
     }
     converted
@@ -69,7 +89,10 @@ fn converted(messages: &[Value]) -> Vec<Value> {
 /// A run's messages in OpenAI's form. A server makes one reply of the messages around a reasoning.
 fn as_replies(messages: &[Value]) -> Vec<Value> {
     let mut replies: Vec<Value> = Vec::new();
-    for message in messages.iter().filter(|message| message["role"] != "reasoning") {
+    for message in messages
+        .iter()
+        .filter(|message| message["role"] != "reasoning")
+    {
         let mut reply = json!({
             "role": message["role"], "content": message["content"],
             "tool_calls": message["toolCalls"], "tool_call_id": message["toolCallId"],
@@ -78,7 +101,11 @@ fn as_replies(messages: &[Value]) -> Vec<Value> {
             && let Some(earlier) =
                 replies.pop_if(|last| last["role"] == "assistant" && last["tool_calls"].is_null())
         {
-            reply["content"] = json!(format!("{}{}", string(&earlier["content"]), string(&reply["content"])));
+            reply["content"] = json!(format!(
+                "{}{}",
+                string(&earlier["content"]),
+                string(&reply["content"])
+            ));
         }
         replies.push(reply);
     }
@@ -90,22 +117,40 @@ fn as_replies(messages: &[Value]) -> Vec<Value> {
 fn assert_alternating(messages: &[Value]) {
     let mut last = "";
     let mut open: Vec<&Value> = Vec::new();
-    for message in messages.iter().skip_while(|message| message["role"] == "system") {
+    for message in messages
+        .iter()
+        .skip_while(|message| message["role"] == "system")
+    {
         let role = string(&message["role"]);
         let calls = items(&message["tool_calls"]);
         if role == "tool" {
-            assert!(open.contains(&&message["tool_call_id"]), "{message} has no call in {messages:?}");
+            assert!(
+                open.contains(&&message["tool_call_id"]),
+                "{message} has no call in {messages:?}"
+            );
             open.retain(|id| **id != message["tool_call_id"]);
         } else {
-            let allowed = if role == "user" { ["", "assistant"] } else { ["user", "tool"] };
-            assert!(allowed.contains(&last) && open.is_empty(), "{message} is out of place in {messages:?}");
-            let has_content =
-                !string(&message["content"]).trim().is_empty() || !items(&message["content"]).is_empty();
-            assert!(has_content || !calls.is_empty(), "{message} is empty in {messages:?}");
+            let allowed = if role == "user" {
+                ["", "assistant"]
+            } else {
+                ["user", "tool"]
+            };
+            assert!(
+                allowed.contains(&last) && open.is_empty(),
+                "{message} is out of place in {messages:?}"
+            );
+            let has_content = !string(&message["content"]).trim().is_empty()
+                || !items(&message["content"]).is_empty();
+            assert!(
+                has_content || !calls.is_empty(),
+                "{message} is empty in {messages:?}"
+            );
         }
         for call in calls {
             assert!(
-                serde_json::from_str::<Value>(string(&call["function"]["arguments"])).unwrap().is_object()
+                serde_json::from_str::<Value>(string(&call["function"]["arguments"]))
+                    .unwrap()
+                    .is_object()
             );
             open.push(&call["id"]);
         }
@@ -117,12 +162,17 @@ fn assert_alternating(messages: &[Value]) {
 #[track_caller]
 fn assert_openai_takes(messages: &[Value]) {
     let mut ids = HashSet::new();
-    for id in
-        messages.iter().flat_map(|message| items(&message["tool_calls"])).map(|call| string(&call["id"]))
+    for id in messages
+        .iter()
+        .flat_map(|message| items(&message["tool_calls"]))
+        .map(|call| string(&call["id"]))
     {
         assert!(id.len() <= 40 && ids.insert(id), "{id}");
     }
-    for item in messages.iter().flat_map(|message| items(&message["content"])) {
+    for item in messages
+        .iter()
+        .flat_map(|message| items(&message["content"]))
+    {
         let is_valid = match string(&item["type"]) {
             "image_url" => ["data:image/png;", "data:image/jpeg;", "https://"]
                 .iter()
@@ -159,7 +209,11 @@ fn attachments() -> [Value; 14] {
 
 /// What a worker writes next. From 10 on, something stays open, so the turn ends there.
 fn outputs(choice: u8, place: usize, mark: &str) -> Vec<Value> {
-    let id = if place == 1 { "long".repeat(11) } else { format!("c{place}") };
+    let id = if place == 1 {
+        "long".repeat(11)
+    } else {
+        format!("c{place}")
+    };
     let question = format!("q{place}");
     let ask = |kind: &str| wait(json!({ "id": question, "kind": kind, "call": id }));
     match choice {
@@ -170,7 +224,12 @@ fn outputs(choice: u8, place: usize, mark: &str) -> Vec<Value> {
         4 => vec![call(&id), result(&id, "paid")],
         5 => {
             let denial = json!({ "type": "tool_result", "call": id, "denied": true });
-            vec![call(&id), ask("approval"), answered(&question, json!(false)), denial]
+            vec![
+                call(&id),
+                ask("approval"),
+                answered(&question, json!(false)),
+                denial,
+            ]
         }
         6 => vec![call(&id), ask("tool"), answered(&question, json!("Oslo"))],
         7 => vec![json!({ "type": "message", "id": mark, "text": format!("<{mark}>") })],
@@ -194,9 +253,17 @@ fn earlier_turn(number: usize, choices: Choices, said: &mut Vec<String>) -> Turn
         said.push(format!("<{number}>"));
         message.push(text(&format!("<{number}>")));
     }
-    let count = moves.iter().position(|choice| *choice >= 10).map_or(moves.len(), |place| place + 1);
+    let count = moves
+        .iter()
+        .position(|choice| *choice >= 10)
+        .map_or(moves.len(), |place| place + 1);
     let mut written = Vec::new();
-    for (place, choice) in moves.into_iter().take(count).chain(has_steering.then_some(7)).enumerate() {
+    for (place, choice) in moves
+        .into_iter()
+        .take(count)
+        .chain(has_steering.then_some(7))
+        .enumerate()
+    {
         let mark = format!("{number}.{place}");
         said.extend((choice == 7).then(|| format!("<{mark}>")));
         written.extend(outputs(choice, place, &mark));
@@ -206,8 +273,15 @@ fn earlier_turn(number: usize, choices: Choices, said: &mut Vec<String>) -> Turn
         1 => failed(),
         _ => Ending::cancelled(None),
     };
-    let turn = sending(&format!("{number:08}{}", &EARLIER_ID[8..]), json!(message), Some(ending.status));
-    Turn { parts: output_of(&written, Some(&ending)).parts().to_vec(), ..turn }
+    let turn = sending(
+        &format!("{number:08}{}", &EARLIER_ID[8..]),
+        json!(message),
+        Some(ending.status),
+    );
+    Turn {
+        parts: output_of(&written, Some(&ending)).parts().to_vec(),
+        ..turn
+    }
 }
 
 proptest! {
@@ -244,8 +318,14 @@ proptest! {
 
 #[test]
 fn after_a_turn_without_an_answer_a_model_gets_one_message_and_an_agent_a_note() {
-    let claimed = claimed(vec![turn(EARLIER_ID, "one", json!([]))], turn(TASK_ID, "two", json!([])));
-    assert_eq!(for_openai(&claimed), [json!({ "role": "user", "content": "one\n\ntwo" })]);
+    let claimed = claimed(
+        vec![turn(EARLIER_ID, "one", json!([]))],
+        turn(TASK_ID, "two", json!([])),
+    );
+    assert_eq!(
+        for_openai(&claimed),
+        [json!({ "role": "user", "content": "one\n\ntwo" })]
+    );
     assert_eq!(for_ai_sdk(&claimed)[1]["parts"], json!([text(NO_ANSWER)]));
     assert_eq!(for_ag_ui(&claimed)[1]["content"], NO_ANSWER);
 }
@@ -262,11 +342,17 @@ fn a_model_gets_a_text_file_as_text_in_any_encoding_and_a_note_for_a_file_that_i
         inline("text/csv", "77u_Y2Fmw6k"),
         inline("text/csv", "Y2Fm6Q=="),
         inline("text/csv", "//5jAGEAZgDpAA=="),
-        file("application/octet-stream", "data:text/csv;charset=utf-8,caf%C3%A9"),
+        file(
+            "application/octet-stream",
+            "data:text/csv;charset=utf-8,caf%C3%A9",
+        ),
     ] {
         assert_eq!(content(text_file), "[File (text/csv)]\ncafé\n[End of file]");
     }
-    assert_eq!(content(inline("application/zip", "UEsDBA==")), "[File (application/zip), not shown]");
+    assert_eq!(
+        content(inline("application/zip", "UEsDBA==")),
+        "[File (application/zip), not shown]"
+    );
     assert_eq!(
         content(file("text/html", "https://example.com")),
         "[File (text/html) at https://example.com, not shown]"
@@ -276,8 +362,14 @@ fn a_model_gets_a_text_file_as_text_in_any_encoding_and_a_note_for_a_file_that_i
 #[test]
 fn outside_a_conversation_a_backends_file_goes_on_as_it_was_sent() {
     let turn = sending(TASK_ID, json!([inline("video/mp4", "AAAA")]), None);
-    let claimed = Claimed { thread: TASK_ID.into(), ..claimed(Vec::new(), turn) };
-    assert_eq!(for_openai(&claimed)[0]["content"][0]["file"]["file_data"], "data:video/mp4;base64,AAAA");
+    let claimed = Claimed {
+        thread: TASK_ID.into(),
+        ..claimed(Vec::new(), turn)
+    };
+    assert_eq!(
+        for_openai(&claimed)[0]["content"][0]["file"]["file_data"],
+        "data:video/mp4;base64,AAAA"
+    );
 }
 
 #[test]
@@ -290,11 +382,23 @@ fn a_file_that_may_have_failed_a_turn_is_not_sent_again() {
         ([Cancelled, Completed], true),
     ] {
         let earlier = vec![
-            sending(EARLIER_ID, json!([file("image/png", PNG)]), Some(statuses[0])),
-            sending(&EARLIER_ID.replace('2', "3"), json!([text("And?")]), Some(statuses[1])),
+            sending(
+                EARLIER_ID,
+                json!([file("image/png", PNG)]),
+                Some(statuses[0]),
+            ),
+            sending(
+                &EARLIER_ID.replace('2', "3"),
+                json!([text("And?")]),
+                Some(statuses[1]),
+            ),
         ];
         let claimed = claimed(earlier, turn(TASK_ID, "hi", json!([])));
-        for messages in [for_openai(&claimed), for_ai_sdk(&claimed), for_ag_ui(&claimed)] {
+        for messages in [
+            for_openai(&claimed),
+            for_ai_sdk(&claimed),
+            for_ag_ui(&claimed),
+        ] {
             let sent = json!(messages).to_string();
             assert_eq!(sent.contains("AA=="), is_sent, "{statuses:?}: {sent}");
             assert_eq!(sent.contains("not shown"), !is_sent, "{statuses:?}: {sent}");
@@ -309,12 +413,22 @@ fn a_long_text_that_may_have_failed_a_turn_is_cut() {
         let by_user = turn(EARLIER_ID, &long, json!([]));
         let by_tool = turn(EARLIER_ID, "a", json!([call("c"), result("c", &long)]));
         for earlier in [by_user, by_tool] {
-            let earlier = vec![Turn { status: Some(status), ..earlier }];
+            let earlier = vec![Turn {
+                status: Some(status),
+                ..earlier
+            }];
             let claimed = claimed(earlier, turn(TASK_ID, "hi", json!([])));
-            for messages in [for_openai(&claimed), for_ai_sdk(&claimed), for_ag_ui(&claimed)] {
+            for messages in [
+                for_openai(&claimed),
+                for_ai_sdk(&claimed),
+                for_ag_ui(&claimed),
+            ] {
                 let sent = json!(messages).to_string();
                 assert_eq!(sent.len() < long.len(), is_cut, "{status:?}");
-                assert!(sent.contains("first é") && sent.contains("é last"), "{status:?}");
+                assert!(
+                    sent.contains("first é") && sent.contains("é last"),
+                    "{status:?}"
+                );
             }
         }
     }
@@ -327,10 +441,20 @@ fn a_result_that_ends_a_callers_messages_is_sent_once_as_the_tools() {
         { "role": "assistant", "tool_calls": [{ "id": "c", "function": { "name": "locate", "arguments": "{}" } }] },
         { "role": "tool", "tool_call_id": "c", "content": "Oslo" },
     ] });
-    let request = openai::request::Request::read(&parsed(body)).unwrap().task(true).unwrap();
+    let request = openai::request::Request::read(&parsed(body))
+        .unwrap()
+        .task(true)
+        .unwrap();
     let (input, _) = request.read(true, &Limits::default()).unwrap();
-    let claimed = claimed(Vec::new(), parsed(parsed::<Object>(input).with("id", &TASK)));
-    for messages in [for_openai(&claimed), converted(&for_ai_sdk(&claimed)), for_ag_ui(&claimed)] {
+    let claimed = claimed(
+        Vec::new(),
+        parsed(parsed::<Object>(input).with("id", &TASK)),
+    );
+    for messages in [
+        for_openai(&claimed),
+        converted(&for_ai_sdk(&claimed)),
+        for_ag_ui(&claimed),
+    ] {
         assert_eq!(roles(&messages), ["user", "assistant", "tool"]);
     }
 }

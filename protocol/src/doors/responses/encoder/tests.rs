@@ -6,8 +6,9 @@ use serde_json::{Value, json};
 use super::*;
 use crate::base::json::Json;
 use crate::doors::fixture::{
-    PNG, TASK_ID, Transcript, answered, any_outputs, approval, call, chunks_of, client_tool, completed,
-    failed, follow, input, output_of, parsed, result, seeded, step, string, task_asking, types, value, wait,
+    PNG, TASK_ID, Transcript, answered, any_outputs, approval, call, chunks_of, client_tool,
+    completed, failed, follow, input, output_of, parsed, result, seeded, step, string, task_asking,
+    types, value, wait,
 };
 use crate::doors::follower::Follower;
 use crate::tasks::record::amounts::ONE;
@@ -17,7 +18,11 @@ fn head(number: usize) -> Head {
 }
 
 fn events(number: usize, outputs: &[Value], ending: Option<&Ending>) -> Vec<Value> {
-    follow(ResponseEncoder::new(head(number), None, true), outputs, ending)
+    follow(
+        ResponseEncoder::new(head(number), None, true),
+        outputs,
+        ending,
+    )
 }
 
 fn whole(number: usize, outputs: &[Value], ending: Option<&Ending>) -> Value {
@@ -33,16 +38,26 @@ fn items(response: &Value) -> &[Value] {
 }
 
 fn text_of(response: &Value) -> String {
-    items(response).iter().map(|item| string(&item["content"][0]["text"])).collect()
+    items(response)
+        .iter()
+        .map(|item| string(&item["content"][0]["text"]))
+        .collect()
 }
 
 /// The text of a client that joins the deltas of each item, and forgets the items that are taken back.
 fn joined_deltas(events: &[Value]) -> String {
     let is_void = |id: &Value| {
-        events.iter().any(|event| event["item"]["id"] == *id && event["item"]["status"] == "incomplete")
+        events
+            .iter()
+            .any(|event| event["item"]["id"] == *id && event["item"]["status"] == "incomplete")
     };
-    let deltas = events.iter().filter(|event| event["type"] == "response.output_text.delta");
-    deltas.filter(|event| !is_void(&event["item_id"])).map(|event| string(&event["delta"])).collect()
+    let deltas = events
+        .iter()
+        .filter(|event| event["type"] == "response.output_text.delta");
+    deltas
+        .filter(|event| !is_void(&event["item_id"]))
+        .map(|event| string(&event["delta"]))
+        .collect()
 }
 
 #[test]
@@ -50,12 +65,24 @@ fn text_around_steps_and_own_calls_is_one_message_with_its_files() {
     let stored = json!({ "type": "file", "url": format!("muster:file:{TASK_ID}"), "media_type": "text/csv", "name": "a.csv" });
     let inline = json!({ "type": "file", "url": PNG, "media_type": "image/png" });
     let thought = json!({ "type": "reasoning", "text": "Hm." });
-    let outputs = [thought, json!("é "), call("c"), result("c", "paid"), step(), stored, json!("b"), inline];
+    let outputs = [
+        thought,
+        json!("é "),
+        call("c"),
+        result("c", "paid"),
+        step(),
+        stored,
+        json!("b"),
+        inline,
+    ];
     let events = events(0, &outputs, Some(&completed()));
     let response = last_response(&events);
     assert_eq!(types(items(response)), ["reasoning", "message"]);
     assert_eq!(
-        (text_of(response).as_str(), &response["output"][0]["summary"][0]["text"]),
+        (
+            text_of(response).as_str(),
+            &response["output"][0]["summary"][0]["text"]
+        ),
         ("é b", &json!("Hm."))
     );
     let cited = &response["output"][1]["content"][0]["annotations"];
@@ -83,17 +110,26 @@ fn each_round_of_questions_ends_a_response_that_stays_the_same() {
     ];
     let expected: [(&[&str], &str); 4] = [
         (&["message", "function_call"], "one"),
-        (&["message", "message", "mcp_approval_request"], "two\n\nDo you approve? pay({\"eur\":10})"),
+        (
+            &["message", "message", "mcp_approval_request"],
+            "two\n\nDo you approve? pay({\"eur\":10})",
+        ),
         (&["message"], "Which city?"),
         (&["message"], "three"),
     ];
     for (number, (kinds, text)) in expected.into_iter().enumerate() {
         let events = events(number, &outputs, Some(&completed()));
         let response = last_response(&events);
-        assert_eq!((types(items(response)), text_of(response)), (kinds.to_vec(), text.to_owned()));
+        assert_eq!(
+            (types(items(response)), text_of(response)),
+            (kinds.to_vec(), text.to_owned())
+        );
         assert_eq!(*response, whole(number, &outputs, Some(&completed())));
     }
-    assert_eq!(events(0, &outputs[..3], None), events(0, &outputs, Some(&failed())));
+    assert_eq!(
+        events(0, &outputs[..3], None),
+        events(0, &outputs, Some(&failed()))
+    );
     assert!(head(3).exists_in(output_of(&outputs, None).parts()));
     assert!(!head(2).exists_in(output_of(&outputs[..5], None).parts()));
 }
@@ -105,45 +141,88 @@ fn a_users_response_goes_on_while_the_owner_is_asked() {
         answered("ok", json!(true)),
         json!("granted"),
     ];
-    let task = Task { external_client: Some("ada".into()), ..task_asking(json!([])) };
-    let of_user = follow(ResponseEncoder::new(Head::of(&task, 0), None, true), &outputs, Some(&completed()));
+    let task = Task {
+        external_client: Some("ada".into()),
+        ..task_asking(json!([]))
+    };
+    let of_user = follow(
+        ResponseEncoder::new(Head::of(&task, 0), None, true),
+        &outputs,
+        Some(&completed()),
+    );
     assert_eq!(text_of(last_response(&of_user)), "granted");
-    assert_eq!(whole(0, &outputs, None)["output"][1]["type"], "mcp_approval_request");
+    assert_eq!(
+        whole(0, &outputs, None)["output"][1]["type"],
+        "mcp_approval_request"
+    );
 }
 
 #[test]
 fn a_client_that_cannot_take_text_back_fails_only_if_it_has_lost_text() {
     let last = |lost: Value| {
         let outputs = [json!("kept "), step(), lost, Value::Null, json!("again")];
-        follow(ResponseEncoder::new(head(0), None, false), &outputs, Some(&completed())).pop().unwrap()
+        follow(
+            ResponseEncoder::new(head(0), None, false),
+            &outputs,
+            Some(&completed()),
+        )
+        .pop()
+        .unwrap()
     };
     assert_eq!(last(json!("lost"))["error"]["code"], "stream_restarted");
     let survived = last(json!({ "type": "reasoning", "text": "lost" }));
     assert_eq!(
-        (types(items(&survived["response"])), text_of(&survived["response"])),
+        (
+            types(items(&survived["response"])),
+            text_of(&survived["response"])
+        ),
         (vec!["message"], "kept again".into())
     );
 }
 
 #[test]
 fn an_end_has_its_status_and_the_reported_tokens() {
-    let at_limit = json!({ "type": "raw", "protocol": "openai", "event": { "finish_reason": "length" } });
+    let at_limit =
+        json!({ "type": "raw", "protocol": "openai", "event": { "finish_reason": "length" } });
     for (outputs, ending, kind, status) in [
-        (vec![json!("a"), at_limit], completed(), "response.incomplete", "incomplete"),
+        (
+            vec![json!("a"), at_limit],
+            completed(),
+            "response.incomplete",
+            "incomplete",
+        ),
         (vec![json!("a")], failed(), "response.failed", "failed"),
-        (vec![], Ending::cancelled(None), "response.failed", "cancelled"),
+        (
+            vec![],
+            Ending::cancelled(None),
+            "response.failed",
+            "cancelled",
+        ),
     ] {
         let last = events(0, &outputs, Some(&ending)).pop().unwrap();
-        assert_eq!((string(&last["type"]), string(&last["response"]["status"])), (kind, status));
+        assert_eq!(
+            (string(&last["type"]), string(&last["response"]["status"])),
+            (kind, status)
+        );
     }
     assert_eq!(whole(0, &[], None)["status"], "queued");
     let mut encoder = ResponseEncoder::silent(head(0));
-    let used: Amounts =
-        [("input_tokens", 3 * ONE), ("output_tokens", 4 * ONE), ("cost", 1)].into_iter().collect();
+    let used: Amounts = [
+        ("input_tokens", 3 * ONE),
+        ("output_tokens", 4 * ONE),
+        ("cost", 1),
+    ]
+    .into_iter()
+    .collect();
     encoder.set_usage(&task_asking(json!([])), &used);
-    let response =
-        value(encoder.whole(&output_of(&[], Some(&Ending::completed(Json::of(&json!({ "a": 1 })))))));
-    assert_eq!((&response["usage"]["total_tokens"], text_of(&response)), (&json!(7), r#"{"a":1}"#.into()));
+    let response = value(encoder.whole(&output_of(
+        &[],
+        Some(&Ending::completed(Json::of(&json!({ "a": 1 })))),
+    )));
+    assert_eq!(
+        (&response["usage"]["total_tokens"], text_of(&response)),
+        (&json!(7), r#"{"a":1}"#.into())
+    );
 }
 
 proptest! {

@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::doors::fixture::{
-    PNG, TASK, answer_fields, answered, approval, call, client_tool, input, invalid_field, parsed, parts,
-    task_asking, text, value, wait, worker_input,
+    PNG, TASK, answer_fields, answered, approval, call, client_tool, input, invalid_field, parsed,
+    parts, task_asking, text, value, wait, worker_input,
 };
 use crate::doors::responses::continuation::Continuation;
 use crate::doors::responses::ids::{APPROVAL, CALL, PROMPT};
@@ -41,18 +41,28 @@ fn output(index: usize, output: &str) -> Value {
 /// The task that the message `hi` has made.
 fn task() -> Task {
     let mut task = task_asking(json!([]));
-    task.input = Json::of(&worker_input(&sending(&[user("hi")]).first_turn(true).unwrap()));
+    task.input = Json::of(&worker_input(
+        &sending(&[user("hi")]).first_turn(true).unwrap(),
+    ));
     task.queue.as_mut().unwrap().links.has_message = true;
     task
 }
 
 /// The answers, and the number of the next response.
 fn outcome(continuation: Continuation) -> (Vec<Value>, Option<usize>) {
-    (continuation.answers.iter().map(answer_fields).collect(), continuation.response.map(|id| id.number))
+    (
+        continuation.answers.iter().map(answer_fields).collect(),
+        continuation.response.map(|id| id.number),
+    )
 }
 
-fn after(number: usize, items: &[Value], written: Value) -> Result<(Vec<Value>, Option<usize>), Refusal> {
-    let request = read(json!({ "input": items, "previous_response_id": ResponseId { task: TASK, number } }));
+fn after(
+    number: usize,
+    items: &[Value],
+    written: Value,
+) -> Result<(Vec<Value>, Option<usize>), Refusal> {
+    let request =
+        read(json!({ "input": items, "previous_response_id": ResponseId { task: TASK, number } }));
     request?.after(&task(), &parts(written)).map(outcome)
 }
 
@@ -60,10 +70,26 @@ fn after(number: usize, items: &[Value], written: Value) -> Result<(Vec<Value>, 
 fn what_is_not_served_is_refused_by_name() {
     let content = |piece: Value| json!({ "input": [{ "role": "user", "content": [piece] }] });
     for (fields, field, word) in [
-        (json!({ "tools": [{ "type": "web_search_preview" }] }), "tools[0].type", "web_search"),
-        (json!({ "tools": [{ "type": "mcp", "server_label": "docs" }] }), "tools[0].type", "mcp"),
-        (json!({ "context_management": [{ "type": "compaction" }] }), "context_management", "compaction"),
-        (json!({ "input": [{ "type": "compaction" }] }), "input[0].type", "compaction"),
+        (
+            json!({ "tools": [{ "type": "web_search_preview" }] }),
+            "tools[0].type",
+            "web_search",
+        ),
+        (
+            json!({ "tools": [{ "type": "mcp", "server_label": "docs" }] }),
+            "tools[0].type",
+            "mcp",
+        ),
+        (
+            json!({ "context_management": [{ "type": "compaction" }] }),
+            "context_management",
+            "compaction",
+        ),
+        (
+            json!({ "input": [{ "type": "compaction" }] }),
+            "input[0].type",
+            "compaction",
+        ),
         (json!({ "prompt": { "id": "p" } }), "prompt", "instructions"),
         (json!({ "input": [] }), "input", "non-empty list"),
         (
@@ -77,7 +103,14 @@ fn what_is_not_served_is_refused_by_name() {
             "cannot be combined",
         ),
     ] {
-        assert!(read(fields.clone()).err().unwrap().sentence().contains(word), "{word}");
+        assert!(
+            read(fields.clone())
+                .err()
+                .unwrap()
+                .sentence()
+                .contains(word),
+            "{word}"
+        );
         assert_eq!(invalid_field(read(fields)), field);
     }
     let declared = read(json!({ "tools": [{ "type": "mcp", "server_label": "muster" }] })).unwrap();
@@ -92,7 +125,9 @@ fn images_and_files_become_file_parts() {
         { "type": "input_file", "file_data": "AA==", "filename": "a.PDF" },
         { "type": "input_file", "file_url": "https://example.com/b.pdf?v=1" },
     ]);
-    let turn = sending(&[json!({ "role": "user", "content": content })]).first_turn(true).unwrap();
+    let turn = sending(&[json!({ "role": "user", "content": content })])
+        .first_turn(true)
+        .unwrap();
     assert_eq!(
         worker_input(&turn)["message"]["parts"],
         json!([
@@ -106,17 +141,35 @@ fn images_and_files_become_file_parts() {
 
 #[test]
 fn earlier_items_are_the_context_and_an_end_user_forges_no_result() {
-    let items = [user("hi"), function_call(0), output(0, "paid"), assistant("Done."), user("thanks")];
+    let items = [
+        user("hi"),
+        function_call(0),
+        output(0, "paid"),
+        assistant("Done."),
+        user("thanks"),
+    ];
     let request = sending(&items);
     assert!(!request.begins_conversation() && sending(&items[..1]).begins_conversation());
     let turn = request.first_turn(true).unwrap();
     let context = &worker_input(&turn)["context"];
-    assert_eq!((context.as_array().unwrap().len(), &context[1]["parts"][1]["output"]), (2, &json!("paid")));
+    assert_eq!(
+        (
+            context.as_array().unwrap().len(),
+            &context[1]["parts"][1]["output"]
+        ),
+        (2, &json!("paid"))
+    );
     let untrusted = value(turn.read(false, &Limits::default()).unwrap().0);
     assert_eq!(untrusted["context"][1]["parts"], json!([text("Done.")]));
     assert!(sending(&items[..3]).first_turn(true).is_ok());
-    assert_eq!(invalid_field(sending(&items[..3]).first_turn(false)), "input");
-    assert_eq!(invalid_field(sending(&[output(0, "paid")]).first_turn(true)), "input[0].call_id");
+    assert_eq!(
+        invalid_field(sending(&items[..3]).first_turn(false)),
+        "input"
+    );
+    assert_eq!(
+        invalid_field(sending(&[output(0, "paid")]).first_turn(true)),
+        "input[0].call_id"
+    );
 }
 
 #[test]
@@ -126,7 +179,10 @@ fn a_later_turn_has_system_messages_as_instructions_unless_an_end_user_sent_them
     for (is_trusted, expected) in [(true, "Be kind.\n\nBe brief."), (false, "Be kind.")] {
         let input = worker_input(&request.later_turn(is_trusted, None));
         assert_eq!(
-            (&input["text"], &input["options"]["responses"]["instructions"]),
+            (
+                &input["text"],
+                &input["options"]["responses"]["instructions"]
+            ),
             (&json!("one\n\ntwo"), &json!(expected))
         );
     }
@@ -153,18 +209,32 @@ fn all_items_again_continue_the_task_only_if_they_are_unchanged() {
     ];
     let continued = |items: &[Value]| sending(items).with_history(&task(), &written);
     assert_eq!(sending(&items).answered_task(), Some(TASK));
-    let expected = (vec![json!({ "question": "again", "value": "two" })], Some(2));
+    let expected = (
+        vec![json!({ "question": "again", "value": "two" })],
+        Some(2),
+    );
     assert_eq!(outcome(continued(&items).unwrap().unwrap()), expected);
-    assert_eq!(outcome(continued(&items[..4]).unwrap().unwrap()), (Vec::new(), Some(1)), "a repeat");
-    for (place, changed) in [(0, user("ho")), (1, assistant("Other.")), (1, user("more")), (3, assistant(""))]
-    {
+    assert_eq!(
+        outcome(continued(&items[..4]).unwrap().unwrap()),
+        (Vec::new(), Some(1)),
+        "a repeat"
+    );
+    for (place, changed) in [
+        (0, user("ho")),
+        (1, assistant("Other.")),
+        (1, user("more")),
+        (3, assistant("")),
+    ] {
         let mut items = items.to_vec();
         items[place] = changed;
         assert!(continued(&items).is_none(), "{place}");
     }
     let mut shortened = items.to_vec();
     shortened[3] = output(0, "[cut]");
-    assert_eq!(continued(&shortened).unwrap().unwrap_err().code, ErrorCode::AlreadyAnswered);
+    assert_eq!(
+        continued(&shortened).unwrap().unwrap_err().code,
+        ErrorCode::AlreadyAnswered
+    );
 }
 
 #[test]
@@ -176,42 +246,79 @@ fn a_previous_response_takes_the_answers_to_all_its_items() {
         json!({ "question": "run", "value": "x" }),
         json!({ "question": "ok", "value": false, "reason": "No." }),
     ];
-    assert_eq!(after(0, &[output(0, "x"), denial], written.clone()).unwrap(), (answers.clone(), Some(1)));
-    assert_eq!(invalid_field(after(0, &[output(0, "x")], written.clone())), "input");
+    assert_eq!(
+        after(0, &[output(0, "x"), denial], written.clone()).unwrap(),
+        (answers.clone(), Some(1))
+    );
+    assert_eq!(
+        invalid_field(after(0, &[output(0, "x")], written.clone())),
+        "input"
+    );
     assert_eq!(
         invalid_field(after(0, &[output(1, "true")], written.clone())),
         "input[0]",
         "a result approves nothing"
     );
-    assert_eq!(invalid_field(after(0, &[assistant("Mine."), user("so")], written.clone())), "input[0]");
+    assert_eq!(
+        invalid_field(after(0, &[assistant("Mine."), user("so")], written.clone())),
+        "input[0]"
+    );
     assert_eq!(
         after(0, &[output(0, "x"), user("stop")], written.clone()).unwrap(),
         (answers[..1].to_vec(), None)
     );
-    assert_eq!(after(2, &[user("so")], written).unwrap_err().code, ErrorCode::NotFound);
+    assert_eq!(
+        after(2, &[user("so")], written).unwrap_err().code,
+        ErrorCode::NotFound
+    );
 }
 
 #[test]
 fn a_message_answers_the_question_that_precedes_it() {
-    let expected = (vec![json!({ "question": "city", "value": "Oslo" })], Some(1));
+    let expected = (
+        vec![json!({ "question": "city", "value": "Oslo" })],
+        Some(1),
+    );
     let written = json!([wait(input())]);
-    assert_eq!(after(0, &[user("Oslo")], written.clone()).unwrap(), expected);
+    assert_eq!(
+        after(0, &[user("Oslo")], written.clone()).unwrap(),
+        expected
+    );
     let named = read(json!({ "input": "Oslo", "conversation": { "id": "c" } })).unwrap();
-    assert_eq!(outcome(named.after(&task(), &parts(written.clone())).unwrap()), expected);
-    let prompt = json!({ "role": "assistant", "id": PROMPT.write(TASK, 0), "content": "Which city?" });
+    assert_eq!(
+        outcome(named.after(&task(), &parts(written.clone())).unwrap()),
+        expected
+    );
+    let prompt =
+        json!({ "role": "assistant", "id": PROMPT.write(TASK, 0), "content": "Which city?" });
     let again = sending(&[user("hi"), prompt, user("Oslo")]);
     assert_eq!(again.answered_task(), Some(TASK));
-    assert_eq!(outcome(again.with_history(&task(), &parts(written)).unwrap().unwrap()), expected);
-    let other = after(0, &[user("Rome")], json!([wait(input()), answered("city", json!("Oslo"))]));
+    assert_eq!(
+        outcome(
+            again
+                .with_history(&task(), &parts(written))
+                .unwrap()
+                .unwrap()
+        ),
+        expected
+    );
+    let other = after(
+        0,
+        &[user("Rome")],
+        json!([wait(input()), answered("city", json!("Oslo"))]),
+    );
     assert_eq!(other.unwrap_err().code, ErrorCode::AlreadyAnswered);
 }
 
 #[test]
 fn an_approval_continues_its_task_also_if_its_prompt_has_lost_its_id() {
-    let written =
-        parts(json!([text("So."), wait(json!({ "id": "ok", "kind": "approval", "prompt": "Pay?" }))]));
+    let written = parts(json!([
+        text("So."),
+        wait(json!({ "id": "ok", "kind": "approval", "prompt": "Pay?" }))
+    ]));
     let verdict = json!({ "type": "mcp_approval_response", "approval_request_id": APPROVAL.write(TASK, 0), "approve": true });
-    let continued = sending(&[user("hi"), assistant("So.\n\nPay?"), verdict]).with_history(&task(), &written);
+    let continued =
+        sending(&[user("hi"), assistant("So.\n\nPay?"), verdict]).with_history(&task(), &written);
     assert_eq!(
         outcome(continued.unwrap().unwrap()),
         (vec![json!({ "question": "ok", "value": true })], Some(1))

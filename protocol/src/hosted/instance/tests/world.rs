@@ -47,17 +47,26 @@ pub struct World {
 }
 
 pub fn node() -> NodeKey {
-    NodeKey { name: "edge".into(), incarnation: 1 }
+    NodeKey {
+        name: "edge".into(),
+        incarnation: 1,
+    }
 }
 
 fn key() -> Key {
-    Key { class: "counter".into(), name: "one".into() }
+    Key {
+        class: "counter".into(),
+        name: "one".into(),
+    }
 }
 
 /// All that is said here crosses between nodes, too.
 fn carried(relayed: Relayed) -> Relayed {
     let message = Message::Hosted(Box::new(relayed.clone()));
-    assert_eq!(Message::decode(&message.encode().unwrap()).unwrap(), message);
+    assert_eq!(
+        Message::decode(&message.encode().unwrap()).unwrap(),
+        message
+    );
     relayed
 }
 
@@ -68,8 +77,9 @@ impl Page {
             ToSocket::Close(code, _) => self.closed = Some(code),
             ToSocket::Write(body) => {
                 let text = body.as_text().unwrap();
-                self.state =
-                    serde_json::from_str::<Value>(text).unwrap_or_default()["state"].as_u64().or(self.state);
+                self.state = serde_json::from_str::<Value>(text).unwrap_or_default()["state"]
+                    .as_u64()
+                    .or(self.state);
                 self.heard.push(text.into());
             }
         }
@@ -107,16 +117,32 @@ impl World {
             match effect {
                 Effect::FindHost if self.has_hosts => {
                     self.starts += 1;
-                    let (start, class) =
-                        (self.starts, serde_json::from_str(r#"{"class":"counter"}"#).unwrap());
-                    self.host = Some(Host { start, count: 0, frames: VecDeque::new() });
-                    let node = NodeKey { name: "host".into(), incarnation: 1 };
-                    self.give(Input::Placed(Box::new(Placement { node, session: "s".into(), start, class })));
+                    let (start, class) = (
+                        self.starts,
+                        serde_json::from_str(r#"{"class":"counter"}"#).unwrap(),
+                    );
+                    self.host = Some(Host {
+                        start,
+                        count: 0,
+                        frames: VecDeque::new(),
+                    });
+                    let node = NodeKey {
+                        name: "host".into(),
+                        incarnation: 1,
+                    };
+                    self.give(Input::Placed(Box::new(Placement {
+                        node,
+                        session: "s".into(),
+                        start,
+                        class,
+                    })));
                 }
                 Effect::Store(job) => assert_eq!(self.job.replace(job), None, "one job at a time"),
                 Effect::Send(_, relayed) => match carried(relayed) {
                     Relayed::Host(_, _, HostOrder::Tell(frame) | HostOrder::Event(frame)) => {
-                        self.host.iter_mut().for_each(|host| host.frames.push_back(frame.parse().unwrap()));
+                        self.host
+                            .iter_mut()
+                            .for_each(|host| host.frames.push_back(frame.parse().unwrap()));
                     }
                     Relayed::Host(..) => {}
                     relayed => self.to_edges.push_back(relayed),
@@ -133,10 +159,25 @@ impl World {
 
     /// Connects a client. The host turns away any client that is no friend.
     pub fn connect(&mut self, client: u64, id: &str) {
-        let mut edge = Edge::new(client, Profile { id: id.into(), protocol: true, ..Profile::default() });
+        let mut edge = Edge::new(
+            client,
+            Profile {
+                id: id.into(),
+                protocol: true,
+                ..Profile::default()
+            },
+        );
         edge.push(Event::Connect(Vec::new()));
         self.to_owner.extend(edge.introduction());
-        self.pages.insert(client, Page { edge, heard: Vec::new(), state: None, closed: None });
+        self.pages.insert(
+            client,
+            Page {
+                edge,
+                heard: Vec::new(),
+                state: None,
+                closed: None,
+            },
+        );
     }
 
     pub fn happen(&mut self, client: u64, event: Event) {
@@ -149,16 +190,24 @@ impl World {
     }
 
     pub fn call(&mut self, client: u64, id: usize) {
-        self.say(client, &format!(r#"{{"type":"rpc","id":"{id}","method":"add","args":[]}}"#));
+        self.say(
+            client,
+            &format!(r#"{{"type":"rpc","id":"{id}","method":"add","args":[]}}"#),
+        );
     }
 
     pub fn write(&mut self, client: u64, state: u64) {
         self.page(client).state = Some(state);
-        self.say(client, &format!(r#"{{"type":"cf_agent_state","state":{state}}}"#));
+        self.say(
+            client,
+            &format!(r#"{{"type":"cf_agent_state","state":{state}}}"#),
+        );
     }
 
     pub fn owner_hears(&mut self) -> bool {
-        let Some(visit) = self.to_owner.pop_front() else { return false };
+        let Some(visit) = self.to_owner.pop_front() else {
+            return false;
+        };
         carried(Relayed::Visit(key(), visit.clone()));
         self.give(Input::Visit(node(), visit));
         true
@@ -167,13 +216,18 @@ impl World {
     pub fn edge_hears(&mut self) -> bool {
         match self.to_edges.pop_front() {
             None => return false,
-            Some(Relayed::Write(to, body)) => {
-                to.iter().for_each(|client| self.page(*client).apply(ToSocket::Write(body.clone())))
-            }
+            Some(Relayed::Write(to, body)) => to
+                .iter()
+                .for_each(|client| self.page(*client).apply(ToSocket::Write(body.clone()))),
             Some(Relayed::Client(client, told)) => {
-                let (has_moved, page) =
-                    (matches!(told, ToEdge::Moved(_)), self.pages.get_mut(&client).unwrap());
-                page.edge.hear(told).into_iter().for_each(|what| page.apply(what));
+                let (has_moved, page) = (
+                    matches!(told, ToEdge::Moved(_)),
+                    self.pages.get_mut(&client).unwrap(),
+                );
+                page.edge
+                    .hear(told)
+                    .into_iter()
+                    .for_each(|what| page.apply(what));
                 if has_moved {
                     self.to_owner.extend(page.edge.introduction());
                 }
@@ -190,19 +244,32 @@ impl World {
     }
 
     pub fn host_acts(&mut self) -> bool {
-        let Some(host) = &mut self.host else { return false };
-        let Some(frame) = host.frames.pop_front() else { return false };
+        let Some(host) = &mut self.host else {
+            return false;
+        };
+        let Some(frame) = host.frames.pop_front() else {
+            return false;
+        };
         let (c, n) = (&frame["c"], frame["n"].as_u64().unwrap_or(0));
-        host.count = frame["state"].as_u64().or(frame["value"].as_u64()).unwrap_or(host.count)
+        host.count = frame["state"]
+            .as_u64()
+            .or(frame["value"].as_u64())
+            .unwrap_or(host.count)
             + u64::from(frame["t"] == "call");
         let done = json!({ "t": "done", "n": n, "value": host.count });
         let says = match frame["t"].as_str().unwrap() {
             "connect" if frame["id"] == "friend" => {
-                vec![json!({ "t": "connection", "c": c, "state": { "n": 1 } }), done]
+                vec![
+                    json!({ "t": "connection", "c": c, "state": { "n": 1 } }),
+                    done,
+                ]
             }
             "connect" => vec![json!({ "t": "close", "c": c, "code": 4000 }), done],
             "call" => vec![json!({ "t": "state", "value": host.count }), done],
-            "write" => vec![json!({ "t": "state", "value": host.count, "from": c }), done],
+            "write" => vec![
+                json!({ "t": "state", "value": host.count, "from": c }),
+                done,
+            ],
             "message" => vec![json!({ "t": "send", "to": c, "text": frame["text"] }), done],
             "stop" => vec![json!({ "t": "stopped" })],
             "start" | "closed" | "notice" => vec![done],
@@ -223,7 +290,9 @@ impl World {
                 }))
             }
             Job::Read => Outcome::Read(Some(self.stored.clone())),
-            Job::Save(epoch, _) | Job::Command(epoch, _) if epoch != self.stored.0 => Outcome::Fenced,
+            Job::Save(epoch, _) | Job::Command(epoch, _) if epoch != self.stored.0 => {
+                Outcome::Fenced
+            }
             Job::Save(_, change) => {
                 self.saves += 1;
                 self.stored.1 = change.state;
@@ -235,7 +304,9 @@ impl World {
     }
 
     pub fn store_answers(&mut self) -> bool {
-        let Some(job) = self.job.take() else { return false };
+        let Some(job) = self.job.take() else {
+            return false;
+        };
         let outcome = self.run(job);
         self.give(Input::Stored(outcome));
         true
@@ -255,7 +326,10 @@ impl World {
         (self.host, self.to_owner, self.to_edges) = Default::default();
         self.instance = Instance::new(key(), self.instance.limits.clone(), true);
         for page in self.pages.values_mut() {
-            page.edge.owner_lost().into_iter().for_each(|what| page.apply(what));
+            page.edge
+                .owner_lost()
+                .into_iter()
+                .for_each(|what| page.apply(what));
             self.to_owner.extend(page.edge.introduction());
         }
     }

@@ -23,7 +23,10 @@ impl Channel {
     ) -> Applied {
         let paid = (request.final_balance_a, request.final_balance_b);
         let keeps_balances = paid == (self.balance_a, self.balance_b);
-        let is_closed_by_party = self.closing.as_ref().is_some_and(|closing| closing.statement.is_some());
+        let is_closed_by_party = self
+            .closing
+            .as_ref()
+            .is_some_and(|closing| closing.statement.is_some());
         if is_closed_by_party && keeps_balances && self.signed_closing(by, request, now).is_ok() {
             return Ok((None, self.close_reply()));
         }
@@ -43,7 +46,10 @@ impl Channel {
             let Some(notice) = self.notice.clone() else {
                 return Ok(self.give_notice(
                     by,
-                    Closing { at: now.plus_ms(periods.notice_ms), ..closing },
+                    Closing {
+                        at: now.plus_ms(periods.notice_ms),
+                        ..closing
+                    },
                     now,
                 ));
             };
@@ -60,23 +66,43 @@ impl Channel {
     }
 
     /// Verifies the request's signatures. Only that of the sender's counterparty may be missing.
-    fn signed_closing(&self, by: Side, request: &CloseRequest, at: Timestamp) -> Result<Closing, Refusal> {
-        let CloseRequest { final_balance_a, final_balance_b, signature_a, signature_b } = request.clone();
+    fn signed_closing(
+        &self,
+        by: Side,
+        request: &CloseRequest,
+        at: Timestamp,
+    ) -> Result<Closing, Refusal> {
+        let CloseRequest {
+            final_balance_a,
+            final_balance_b,
+            signature_a,
+            signature_b,
+        } = request.clone();
         let statement = statement::close(&self.id, self.nonce, (final_balance_a, final_balance_b));
-        for (side, field, signature) in
-            [(Side::A, "signature_a", &signature_a), (Side::B, "signature_b", &signature_b)]
-        {
+        for (side, field, signature) in [
+            (Side::A, "signature_a", &signature_a),
+            (Side::B, "signature_b", &signature_b),
+        ] {
             match signature {
-                Some(signature) => {
-                    self.verify(side, &statement, signature).map_err(|refusal| refusal.named(field))?
-                }
+                Some(signature) => self
+                    .verify(side, &statement, signature)
+                    .map_err(|refusal| refusal.named(field))?,
                 None if side == by => {
-                    return Err(Refusal::field(ErrorCode::InvalidPayload, field, "is missing"));
+                    return Err(Refusal::field(
+                        ErrorCode::InvalidPayload,
+                        field,
+                        "is missing",
+                    ));
                 }
                 None => {}
             }
         }
-        Ok(Closing { statement: Some(statement), signature_a, signature_b, at })
+        Ok(Closing {
+            statement: Some(statement),
+            signature_a,
+            signature_b,
+            at,
+        })
     }
 
     fn give_notice(&self, by: Side, notice: Closing, now: Timestamp) -> (Option<Step>, Json) {
@@ -84,15 +110,29 @@ impl Channel {
             "channel_id": self.id, "agent_id": self.agent(by), "closes_at": notice.at, "nonce": self.nonce,
             "balance_a": self.balance_a, "balance_b": self.balance_b,
         }));
-        let told = vec![Notification { to: Audience::Both, event: event::CHANNEL_CLOSING, payload }];
-        let after = Self { notice: Some(notice), ..self.changed(now) };
+        let told = vec![Notification {
+            to: Audience::Both,
+            event: event::CHANNEL_CLOSING,
+            payload,
+        }];
+        let after = Self {
+            notice: Some(notice),
+            ..self.changed(now)
+        };
         let answer = after.close_reply();
-        (Some(Step { after, entry: None, receipt: None, told }), answer)
+        (
+            Some(Step {
+                after,
+                entry: None,
+                receipt: None,
+                told,
+            }),
+            answer,
+        )
     }
 
     fn close_reply(&self) -> Json {
-        let mut reply =
-            json!({ "status": self.status, "balance_a": self.balance_a, "balance_b": self.balance_b });
+        let mut reply = json!({ "status": self.status, "balance_a": self.balance_a, "balance_b": self.balance_b });
         if let Some(at) = self.closes_at() {
             reply["closes_at"] = json!(at);
         }
@@ -104,10 +144,16 @@ impl Channel {
             return Ok((None, channel_payload(self)));
         }
         if self.status != ChannelStatus::Disputed {
-            return Err(Refusal::wrong_status(ErrorCode::ChannelNotOpen, self.status.as_str()));
+            return Err(Refusal::wrong_status(
+                ErrorCode::ChannelNotOpen,
+                self.status.as_str(),
+            ));
         }
         let rest = |given: Amount| {
-            let rest = self.total().checked_sub(given.micros()).and_then(Amount::from_micros);
+            let rest = self
+                .total()
+                .checked_sub(given.micros())
+                .and_then(Amount::from_micros);
             rest.ok_or_else(|| self.wrong_total())
         };
         let paid = match (resolution.balance_a, resolution.balance_b) {
@@ -118,7 +164,12 @@ impl Channel {
             (Some(a), Some(b)) => (a, b),
         };
         self.check_total(paid)?;
-        let closing = Closing { statement: None, signature_a: None, signature_b: None, at: now };
+        let closing = Closing {
+            statement: None,
+            signature_a: None,
+            signature_b: None,
+            at: now,
+        };
         let mut step = self.paid_out(ChannelStatus::Closed, paid, Some(closing), now);
         step.after.resolved_with = resolution.key;
         let answer = channel_payload(&step.after);
@@ -138,10 +189,20 @@ impl Channel {
         closing: Option<Closing>,
         now: Timestamp,
     ) -> Step {
-        let entry = self.accounts().payout((self.balance_a, self.balance_b), paid, now);
-        let by_operator = closing.as_ref().is_some_and(|closing| closing.statement.is_none());
-        let after =
-            Self { status, balance_a: paid.0, balance_b: paid.1, closing, notice: None, ..self.changed(now) };
+        let entry = self
+            .accounts()
+            .payout((self.balance_a, self.balance_b), paid, now);
+        let by_operator = closing
+            .as_ref()
+            .is_some_and(|closing| closing.statement.is_none());
+        let after = Self {
+            status,
+            balance_a: paid.0,
+            balance_b: paid.1,
+            closing,
+            notice: None,
+            ..self.changed(now)
+        };
         let payload = Json::of(&json!({
             "channel_id": self.id, "status": status, "nonce": self.nonce, "balance_a": paid.0,
             "balance_b": paid.1, "resolved": by_operator,
@@ -150,13 +211,21 @@ impl Channel {
             after,
             entry,
             receipt: None,
-            told: vec![Notification { to: Audience::Both, event: event::CHANNEL_CLOSED, payload }],
+            told: vec![Notification {
+                to: Audience::Both,
+                event: event::CHANNEL_CLOSED,
+                payload,
+            }],
         }
     }
 
     fn check_total(&self, paid: (Amount, Amount)) -> Result<(), Refusal> {
         let sum = paid.0.micros().checked_add(paid.1.micros());
-        if sum == Some(self.total()) { Ok(()) } else { Err(self.wrong_total()) }
+        if sum == Some(self.total()) {
+            Ok(())
+        } else {
+            Err(self.wrong_total())
+        }
     }
 
     fn wrong_total(&self) -> Refusal {

@@ -28,7 +28,11 @@ impl Job {
     /// The lane of its entry: its wait lane while it is limited.
     #[must_use]
     pub const fn entry_lane(&self) -> Lane {
-        if let Phase::Limited(lane) = self.work.phase { lane } else { self.lane }
+        if let Phase::Limited(lane) = self.work.phase {
+            lane
+        } else {
+            self.lane
+        }
     }
 
     /// Whether the job's entry in the queue no longer matches the job's state.
@@ -75,9 +79,14 @@ impl Job {
     pub fn party(&self) -> [u8; 16] {
         let queued = self.task().zip(self.record());
         let fair_tag = self.work.fair_tag.as_deref();
-        let party = queued
-            .map_or(self.lane, |(task, record)| position::party_of(task, record.terms.audience, fair_tag));
-        if self.is_limited() { id_of(&[&self.entry_lane(), &party]) } else { party }
+        let party = queued.map_or(self.lane, |(task, record)| {
+            position::party_of(task, record.terms.audience, fair_tag)
+        });
+        if self.is_limited() {
+            id_of(&[&self.entry_lane(), &party])
+        } else {
+            party
+        }
     }
 
     /// The cleanup that begins when this one has ended.
@@ -98,6 +107,7 @@ impl Job {
 
     #[must_use]
     pub fn priority(&self) -> Priority {
-        self.record().map_or(Priority::Normal, |record| record.terms.priority)
+        self.record()
+            .map_or(Priority::Normal, |record| record.terms.priority)
     }
 }

@@ -21,7 +21,9 @@ impl Job {
     pub fn note_records(&mut self, completed: u32, last_writer: u32, now: Timestamp) {
         let is_upgraded = self.work.claim.is_some()
             && last_writer == self.work.attempt
-            && self.record().is_some_and(|record| self.work.version > record.version());
+            && self
+                .record()
+                .is_some_and(|record| self.work.version > record.version());
         let before = self.work.completed_steps.replace(completed);
         if before == Some(completed) && !is_upgraded || self.is_direct() {
             return;
@@ -31,10 +33,16 @@ impl Job {
         }
         self.update_task(&[], now);
         self.update_record(&[]);
-        let Subject::Task(task) = &mut self.subject else { return };
-        let Some(record) = &mut task.queue else { return };
+        let Subject::Task(task) = &mut self.subject else {
+            return;
+        };
+        let Some(record) = &mut task.queue else {
+            return;
+        };
         if is_upgraded || record.recorded.is_none() {
-            record.recorded = Some(Recorded { version: self.work.version });
+            record.recorded = Some(Recorded {
+                version: self.work.version,
+            });
         }
         self.lane = record.lane(&task.capability);
     }

@@ -47,7 +47,8 @@ impl Step<'_> {
     pub(super) fn ask_for_rule(&mut self, question: &Question, until: Timestamp) {
         if !self.work.waits.has_asked(&question.id) {
             self.withdraw_rule_question();
-            self.work.waits.budget.rule_question = Some(RuleQuestion::Open(question.id.clone(), until));
+            self.work.waits.budget.rule_question =
+                Some(RuleQuestion::Open(question.id.clone(), until));
             self.ask(slice::from_ref(question), until);
         }
     }
@@ -61,11 +62,18 @@ impl Step<'_> {
     /// Does nothing for the answer to another question.
     pub(super) fn take_budget_answer(&mut self, answer: &Answer) {
         let budget = &mut self.work.waits.budget;
-        let is_yes =
-            answer.value.as_ref().is_some_and(|value| value.parse().is_ok_and(|is_yes: bool| is_yes));
-        if matches!(&budget.rule_question, Some(RuleQuestion::Open(id, _)) if *id == answer.question) {
+        let is_yes = answer
+            .value
+            .as_ref()
+            .is_some_and(|value| value.parse().is_ok_and(|is_yes: bool| is_yes));
+        if matches!(&budget.rule_question, Some(RuleQuestion::Open(id, _)) if *id == answer.question)
+        {
             budget.rule_question = is_yes.then(|| RuleQuestion::Granted(answer.question.clone()));
-        } else if budget.question.take_if(|(id, _)| *id == answer.question).is_none() {
+        } else if budget
+            .question
+            .take_if(|(id, _)| *id == answer.question)
+            .is_none()
+        {
             return;
         } else if is_yes {
             budget.grants += 1;
@@ -84,12 +92,23 @@ impl Step<'_> {
     }
 
     pub(super) fn apply_budget_timeout(&mut self) {
-        if matches!(self.work.waits.budget.rule_question, Some(RuleQuestion::Open(_, at)) if at <= self.now) {
+        if matches!(self.work.waits.budget.rule_question, Some(RuleQuestion::Open(_, at)) if at <= self.now)
+        {
             self.withdraw_rule_question();
         }
-        if let Some((question, _)) = self.work.waits.budget.question.clone().filter(|(_, at)| *at <= self.now)
+        if let Some((question, _)) = self
+            .work
+            .waits
+            .budget
+            .question
+            .clone()
+            .filter(|(_, at)| *at <= self.now)
         {
-            let no = Answer { question, value: Some(Json::of(&false)), ..Answer::default() };
+            let no = Answer {
+                question,
+                value: Some(Json::of(&false)),
+                ..Answer::default()
+            };
             self.take_answer(&no, AnsweredBy::Default);
         }
         self.fail_if_declined();
@@ -99,7 +118,8 @@ impl Step<'_> {
         let budget = &mut self.work.waits.budget;
         budget.question = None;
         if !budget.stopped.is_empty() {
-            self.effects.push(Effect::Resumed(std::mem::take(&mut budget.stopped)));
+            self.effects
+                .push(Effect::Resumed(std::mem::take(&mut budget.stopped)));
         }
     }
 

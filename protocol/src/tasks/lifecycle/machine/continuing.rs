@@ -28,7 +28,11 @@ impl Step<'_> {
             return Ok(());
         }
         let message = "the wait would end after the task's deadline. Shorten the wait, or submit the task with a later deadline";
-        Err(Refusal::field(ErrorCode::InvalidPayload, "needs_ms", message))
+        Err(Refusal::field(
+            ErrorCode::InvalidPayload,
+            "needs_ms",
+            message,
+        ))
     }
 
     /// Makes time for a sleep or a delayed child, in this task and in its ancestors, whose failure would cancel it.
@@ -39,18 +43,28 @@ impl Step<'_> {
 
     /// Moves a default deadline, so that the task has as long after `needs_ms` as it had at first.
     pub(super) fn extend_deadline(&mut self, needs_ms: i64) {
-        if let Some(left_ms) = self.ms_to_deadline().filter(|_| !self.work.policy.given().deadline) {
+        if let Some(left_ms) = self
+            .ms_to_deadline()
+            .filter(|_| !self.work.policy.given().deadline)
+        {
             self.work.waits.paused_ms += (needs_ms + DEADLINE_MS_DEFAULT - left_ms).max(0);
         }
     }
 
     /// A worker announces only the sleeps that come close to its own task's deadline, but an ancestor's may be much nearer.
     pub(super) fn tell_ancestors_of_sleep(&mut self, wait: &Wait) {
-        self.effects.extend(wait.sleep_ms.filter(|ms| *ms >= LONG_SLEEP_MS).map(Effect::Sleeps));
+        self.effects.extend(
+            wait.sleep_ms
+                .filter(|ms| *ms >= LONG_SLEEP_MS)
+                .map(Effect::Sleeps),
+        );
     }
 
     pub(super) fn outlast_descendant(&mut self, sleep_ms: i64) {
-        if self.ms_to_deadline().is_some_and(|left_ms| left_ms < sleep_ms + DAY_MS) {
+        if self
+            .ms_to_deadline()
+            .is_some_and(|left_ms| left_ms < sleep_ms + DAY_MS)
+        {
             self.extend_deadline(sleep_ms);
         }
     }
@@ -71,10 +85,25 @@ impl Step<'_> {
     }
 
     pub(super) fn withdraw_questions(&mut self, writes: &StepWrites) {
-        for question in writes.withdrawn().filter_map(|record| record.question.clone()) {
-            if self.work.waits.question(&question).is_some_and(|open| open.task_id.is_none()) {
+        for question in writes
+            .withdrawn()
+            .filter_map(|record| record.question.clone())
+        {
+            if self
+                .work
+                .waits
+                .question(&question)
+                .is_some_and(|open| open.task_id.is_none())
+            {
                 let error = Some(Json::of("the task no longer needs an answer"));
-                self.take_answer(&Answer { question, error, ..Answer::default() }, AnsweredBy::Default);
+                self.take_answer(
+                    &Answer {
+                        question,
+                        error,
+                        ..Answer::default()
+                    },
+                    AnsweredBy::Default,
+                );
             }
         }
     }
@@ -84,12 +113,22 @@ impl Step<'_> {
         self.park(claim);
         let awaited: HashSet<TaskId> = wait.children.iter().flatten().copied().collect();
         let waits = &mut self.work.waits;
-        waits.children = self.work.children.iter().copied().filter(|child| awaited.contains(child)).collect();
+        waits.children = self
+            .work
+            .children
+            .iter()
+            .copied()
+            .filter(|child| awaited.contains(child))
+            .collect();
         waits.sleeps_until = wait.sleep_ms.map(|ms| self.now.plus_ms(ms));
         waits.events = wait.events.keys().cloned().collect();
-        waits.first = Some(FirstWake { children: awaited.len(), at: None, listens: wait.listens });
-        let has_ended =
-            waits.children.len() < awaited.len() || questions.iter().any(|id| waits.question(id).is_none());
+        waits.first = Some(FirstWake {
+            children: awaited.len(),
+            at: None,
+            listens: wait.listens,
+        });
+        let has_ended = waits.children.len() < awaited.len()
+            || questions.iter().any(|id| waits.question(id).is_none());
         let is_endless = awaited.is_empty()
             && wait.sleep_ms.is_none()
             && wait.events.is_empty()
@@ -111,13 +150,20 @@ impl Step<'_> {
     pub(super) fn child_ended(&mut self, child: TaskId, has_completed: bool) {
         self.work.children.retain(|open| *open != child);
         let waits = &mut self.work.waits;
-        let Some(place) = waits.children.iter().position(|awaited| *awaited == child) else { return };
+        let Some(place) = waits.children.iter().position(|awaited| *awaited == child) else {
+            return;
+        };
         waits.children.remove(place);
         let left = waits.children.len();
         match &mut waits.first {
             None if left > 0 => {}
-            Some(first) if has_completed && (first.children - left) * CHILDREN_PER_WAKE < first.children => {
-                first.at.get_or_insert(self.now.plus_ms(first.children as i64 * JOIN_MS_PER_CHILD));
+            Some(first)
+                if has_completed
+                    && (first.children - left) * CHILDREN_PER_WAKE < first.children =>
+            {
+                first
+                    .at
+                    .get_or_insert(self.now.plus_ms(first.children as i64 * JOIN_MS_PER_CHILD));
             }
             _ => self.wake(),
         }

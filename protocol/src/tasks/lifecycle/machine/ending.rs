@@ -40,23 +40,46 @@ impl Step<'_> {
             |rule| format!("{why} while the task was waiting for capacity under the rule '{rule}'"),
         );
         let message = match self.work.tries.last() {
-            Some(FailedAttempt { attempt, agent_id, last_heard_at, message, .. }) => {
+            Some(FailedAttempt {
+                attempt,
+                agent_id,
+                last_heard_at,
+                message,
+                ..
+            }) => {
                 format!(
                     "{why}. In attempt {attempt}, agent {agent_id} (last seen at {last_heard_at}) {message}"
                 )
             }
             None => match &self.work.refusal {
-                Some(refusal) => format!("{why}. Before that, the provider's output was rejected: {refusal}"),
-                None if self.work.phase == Phase::Parked => format!("{why} while the task was parked"),
+                Some(refusal) => {
+                    format!("{why}. Before that, the provider's output was rejected: {refusal}")
+                }
+                None if self.work.phase == Phase::Parked => {
+                    format!("{why} while the task was parked")
+                }
                 None if rule.is_some() => why,
                 None => format!("{why} while no worker was running the task"),
             },
         };
         let last_error = self.work.last_error.as_ref();
-        let has_failed = self.work.tries.last().is_some_and(|used| used.reason == Reason::Failed);
+        let has_failed = self
+            .work
+            .tries
+            .last()
+            .is_some_and(|used| used.reason == Reason::Failed);
         let step = last_error.filter(|_| has_failed).and_then(failed_step);
-        let details = Details { tries: &self.work.tries, last_error, step, rule };
-        let error = Json::of(&DeadLetter { kind, message, details });
+        let details = Details {
+            tries: &self.work.tries,
+            last_error,
+            step,
+            rule,
+        };
+        let error = Json::of(&DeadLetter {
+            kind,
+            message,
+            details,
+        });
         self.end(Ending::failed(error), by);
         self.effects.push(Effect::DeadLetter);
     }

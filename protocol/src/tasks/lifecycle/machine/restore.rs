@@ -21,7 +21,8 @@ impl Work {
     /// Whether the newest claim is the first one that the store knows of.
     #[must_use]
     pub const fn is_first_attempt(&self) -> bool {
-        self.attempt_floor.is_multiple_of(ATTEMPTS_SKIPPED) && self.attempt == self.attempt_floor + 1
+        self.attempt_floor.is_multiple_of(ATTEMPTS_SKIPPED)
+            && self.attempt == self.attempt_floor + 1
     }
 
     pub(super) const fn is_unclaimed_since_restore(&self) -> bool {
@@ -38,7 +39,8 @@ impl Step<'_> {
         let held = self.work.held();
         self.revoke(Reason::Released);
         if is_only_offered {
-            return self.fail_after_restore("Muster cannot tell whether this task's handoff was accepted");
+            return self
+                .fail_after_restore("Muster cannot tell whether this task's handoff was accepted");
         }
         if let Some(obstacle) = held.and_then(|claim| self.obstacle_to_replay(claim)) {
             return self.fail_after_restore(obstacle);
@@ -69,7 +71,10 @@ impl Step<'_> {
             return Ok(());
         }
         self.fail_after_restore(WITHOUT_CLAIM);
-        Err(Refusal::wrong_status(ErrorCode::TaskNotActive, TaskStatus::Failed.as_str()))
+        Err(Refusal::wrong_status(
+            ErrorCode::TaskNotActive,
+            TaskStatus::Failed.as_str(),
+        ))
     }
 
     fn fail_after_restore(&mut self, obstacle: &str) {

@@ -13,7 +13,9 @@ use crate::tasks::lifecycle::event::{Act, Effect, Reason, Signal, Wait};
 use crate::tasks::lifecycle::state::{Claim, Hold, Phase};
 use crate::tasks::record::budget::RuleQuestion;
 use crate::tasks::record::policy::DEADLINE_MS_DEFAULT;
-use crate::tasks::record::questions::{Answer, AnsweredBy, AnswersRequest, Authority, Question, Respondent};
+use crate::tasks::record::questions::{
+    Answer, AnsweredBy, AnswersRequest, Authority, Question, Respondent,
+};
 use crate::tasks::record::terms::{Lane, SenderTerms};
 use crate::tasks::record::waits::OpenQuestion;
 use crate::tasks::record::{Ending, Note, TaskStatus};
@@ -25,12 +27,23 @@ impl Step<'_> {
     pub(super) fn apply_wait_timeouts(&mut self) {
         if let Some((_, error)) = self.work.cancellation.take() {
             self.revoke(Reason::Cancelled);
-            return self.end(Ending { status: TaskStatus::Cancelled, document: error }, None);
+            return self.end(
+                Ending {
+                    status: TaskStatus::Cancelled,
+                    document: error,
+                },
+                None,
+            );
         }
         self.apply_budget_timeout();
         self.defer_expiry();
         let now = self.now;
-        let expired = self.work.waits.open.iter().filter(|open| open.expires_at.is_some_and(|at| at <= now));
+        let expired = self
+            .work
+            .waits
+            .open
+            .iter()
+            .filter(|open| open.expires_at.is_some_and(|at| at <= now));
         let expired: Vec<Question> = expired.map(|open| open.question.clone()).collect();
         if let Some(question) = expired.iter().find(|question| question.default.is_none()) {
             let details = json!({ "question": question.id });
@@ -41,7 +54,11 @@ impl Step<'_> {
         }
         for Question { id, default, .. } in expired {
             self.take_answer(
-                &Answer { question: id, value: default, ..Answer::default() },
+                &Answer {
+                    question: id,
+                    value: default,
+                    ..Answer::default()
+                },
                 AnsweredBy::Default,
             );
         }
@@ -56,19 +73,17 @@ impl Step<'_> {
         let (now, wakes_at) = (self.now, self.work.waits.wakes_at());
         let is_woken = matches!(self.work.phase, Phase::Queued | Phase::Limited(_));
         let may_race = self.has_records();
-        for open in self
-            .work
-            .waits
-            .open
-            .iter_mut()
-            .filter(|open| may_race && open.expired_at.is_none() && open.question.default.is_none())
+        for open in
+            self.work.waits.open.iter_mut().filter(|open| {
+                may_race && open.expired_at.is_none() && open.question.default.is_none()
+            })
         {
-            if open
-                .expires_at
-                .is_some_and(|at| at <= now && (is_woken || wakes_at.is_some_and(|woken| woken < at)))
-            {
+            if open.expires_at.is_some_and(|at| {
+                at <= now && (is_woken || wakes_at.is_some_and(|woken| woken < at))
+            }) {
                 open.expired_at = open.expires_at.replace(now.plus_ms(DEADLINE_MS_DEFAULT));
-                self.effects.push(Effect::QuestionExpired(open.question.id.clone()));
+                self.effects
+                    .push(Effect::QuestionExpired(open.question.id.clone()));
             }
         }
     }
@@ -86,8 +101,11 @@ impl Step<'_> {
         } else if let Some(since) = waits.paused_at.take() {
             waits.paused_ms += self.now.ms_since(since).max(0);
             // The worker had a reason to be silent.
-            if let Some(claim) =
-                self.work.claim.as_mut().filter(|claim| matches!(claim.hold, Hold::Socket(_)))
+            if let Some(claim) = self
+                .work
+                .claim
+                .as_mut()
+                .filter(|claim| matches!(claim.hold, Hold::Socket(_)))
             {
                 claim.heard_at = self.now;
             }
@@ -95,11 +113,14 @@ impl Step<'_> {
     }
 
     pub(super) fn wait(&mut self, claim: Claim, wait: &Wait) {
-        self.effects.extend(wait.checkpoint.clone().map(Effect::Checkpoint));
+        self.effects
+            .extend(wait.checkpoint.clone().map(Effect::Checkpoint));
         self.effects.extend(wait.charged.map(Effect::Charge));
-        self.effects.extend(wait.cleanup.clone().map(Effect::Cleanup));
+        self.effects
+            .extend(wait.cleanup.clone().map(Effect::Cleanup));
         if let Some(writes) = &wait.steps {
-            self.effects.push(Effect::Steps(claim.agent, writes.clone()));
+            self.effects
+                .push(Effect::Steps(claim.agent, writes.clone()));
             self.withdraw_questions(writes);
         }
         if let Some(needs_ms) = wait.needs_ms {
@@ -126,9 +147,18 @@ impl Step<'_> {
         }
         let was_answered = !wait.questions.is_empty() && !self.work.waits.is_asking();
         self.park(claim);
-        let is_awaited =
-            |child: &TaskId| wait.children.as_ref().is_some_and(|awaited| awaited.contains(child));
-        self.work.waits.children = self.work.children.iter().copied().filter(is_awaited).collect();
+        let is_awaited = |child: &TaskId| {
+            wait.children
+                .as_ref()
+                .is_some_and(|awaited| awaited.contains(child))
+        };
+        self.work.waits.children = self
+            .work
+            .children
+            .iter()
+            .copied()
+            .filter(is_awaited)
+            .collect();
         self.work.waits.sleeps_until = wait.sleep_ms.map(|ms| self.now.plus_ms(ms));
         self.work.waits.events = wait.events.keys().cloned().collect();
         if was_answered
@@ -174,7 +204,13 @@ impl Step<'_> {
 
     /// Parks the task for its worker. An expired question that the worker has not withdrawn is still needed, and falls due.
     pub(super) fn park(&mut self, claim: Claim) {
-        for open in self.work.waits.open.iter_mut().filter(|open| open.expired_at.is_some()) {
+        for open in self
+            .work
+            .waits
+            .open
+            .iter_mut()
+            .filter(|open| open.expired_at.is_some())
+        {
             open.expires_at = Some(self.now);
         }
         self.set_parked(claim);
@@ -215,8 +251,8 @@ impl Step<'_> {
 
     pub(super) fn end_waits(&mut self) {
         let budget = &self.work.waits.budget;
-        let asks_for_budget =
-            budget.question.is_some() || matches!(budget.rule_question, Some(RuleQuestion::Open(..)));
+        let asks_for_budget = budget.question.is_some()
+            || matches!(budget.rule_question, Some(RuleQuestion::Open(..)));
         self.resume_stopped();
         let waits = &mut self.work.waits;
         if waits.is_asking() || asks_for_budget {
@@ -247,8 +283,12 @@ impl Step<'_> {
 
     pub(super) fn ask(&mut self, questions: &[Question], expires_at: Timestamp) {
         let questions = self.work.waits.unasked(questions);
-        let Some(is_own) = questions.first().map(|question| question.task_id.is_none()) else { return };
-        let part = Part::new(PartKind::Wait).with("questions", &questions).with("expires_at", &expires_at);
+        let Some(is_own) = questions.first().map(|question| question.task_id.is_none()) else {
+            return;
+        };
+        let part = Part::new(PartKind::Wait)
+            .with("questions", &questions)
+            .with("expires_at", &expires_at);
         self.write(&part, if is_own { self.work.attempt } else { 0 }, None);
         let open = |question: &Question| OpenQuestion {
             question: question.clone(),
@@ -257,17 +297,36 @@ impl Step<'_> {
         };
         self.work.waits.open.extend(questions.iter().map(open));
         self.work.waits.count += u32::from(is_own);
-        self.work.waits.has_asked_owner |= questions.iter().any(|asked| !asked.admits(Respondent::Client));
+        self.work.waits.has_asked_owner |= questions
+            .iter()
+            .any(|asked| !asked.admits(Respondent::Client));
         self.effects.push(Effect::Asked(questions, expires_at));
     }
 
-    pub(super) fn answer(&mut self, request: &AnswersRequest, by: Respondent) -> Result<(), Refusal> {
-        self.work.waits.check_answers(&request.answers, by, self.work.status())?;
-        if request.answers.iter().any(|answer| self.work.waits.question(&answer.question).is_some()) {
-            let replace = |options| Effect::Options { options, by, is_forwarded: request.is_forwarded };
+    pub(super) fn answer(
+        &mut self,
+        request: &AnswersRequest,
+        by: Respondent,
+    ) -> Result<(), Refusal> {
+        self.work
+            .waits
+            .check_answers(&request.answers, by, self.work.status())?;
+        if request
+            .answers
+            .iter()
+            .any(|answer| self.work.waits.question(&answer.question).is_some())
+        {
+            let replace = |options| Effect::Options {
+                options,
+                by,
+                is_forwarded: request.is_forwarded,
+            };
             self.effects.extend(request.options.clone().map(replace));
         }
-        request.answers.iter().for_each(|answer| self.take_answer(answer, AnsweredBy::Client));
+        request
+            .answers
+            .iter()
+            .for_each(|answer| self.take_answer(answer, AnsweredBy::Client));
         self.fail_if_declined();
         Ok(())
     }
@@ -275,19 +334,46 @@ impl Step<'_> {
     /// Does nothing unless the question is open.
     pub(super) fn take_answer(&mut self, answer: &Answer, by: AnsweredBy) {
         let waits = &mut self.work.waits;
-        let Some(place) = waits.questions().position(|question| question.id == answer.question) else {
+        let Some(place) = waits
+            .questions()
+            .position(|question| question.id == answer.question)
+        else {
             return;
         };
-        let OpenQuestion { question, expires_at, .. } = waits.open.remove(place);
-        let Question { task_id: descendant, ends_step, .. } = question;
+        let OpenQuestion {
+            question,
+            expires_at,
+            ..
+        } = waits.open.remove(place);
+        let Question {
+            task_id: descendant,
+            ends_step,
+            ..
+        } = question;
         // After an outage the server notices an expiry late, which must not change the winner of a race.
         let at = expires_at.map_or(self.now, |expiry| expiry.min(self.now));
-        waits.answered.insert(answer.question.clone(), answer.fingerprint());
-        let part = descendant.iter().fold(answer.part(by), |part, task| part.with("task_id", task));
-        self.write(&ends_step.iter().fold(part, |part, ends| part.with("ends_step", ends)), 0, Some(at));
-        self.effects.push(Effect::Answered { answer: Box::new(answer.clone()), by, descendant, at });
+        waits
+            .answered
+            .insert(answer.question.clone(), answer.fingerprint());
+        let part = descendant
+            .iter()
+            .fold(answer.part(by), |part, task| part.with("task_id", task));
+        self.write(
+            &ends_step
+                .iter()
+                .fold(part, |part, ends| part.with("ends_step", ends)),
+            0,
+            Some(at),
+        );
+        self.effects.push(Effect::Answered {
+            answer: Box::new(answer.clone()),
+            by,
+            descendant,
+            at,
+        });
         self.take_budget_answer(answer);
-        if descendant.is_none() && (self.work.waits.first.is_some() || !self.work.waits.is_asking()) {
+        if descendant.is_none() && (self.work.waits.first.is_some() || !self.work.waits.is_asking())
+        {
             self.work.input_needed = false;
             self.wake();
         }
@@ -295,17 +381,32 @@ impl Step<'_> {
 
     pub(super) fn withdraw(&mut self, question: String, reason: &str) {
         let error = Some(Json::of(reason));
-        self.take_answer(&Answer { question, error, ..Answer::default() }, AnsweredBy::Default);
+        self.take_answer(
+            &Answer {
+                question,
+                error,
+                ..Answer::default()
+            },
+            AnsweredBy::Default,
+        );
     }
 
     /// A client's message answers the first open `input` question, or else steers the worker.
     pub(super) fn take_message(&mut self, note: &Note, by: &Authority, terms: &SenderTerms) {
-        let question = self.work.waits.text_questions().find(|question| by.may_answer(question));
+        let question = self
+            .work
+            .waits
+            .text_questions()
+            .find(|question| by.may_answer(question));
         match question {
             Some(question) => {
                 let text = Json::of(&note.content);
                 let value = Some(question.fitted(&text).unwrap_or(text));
-                let answer = Answer { question: question.id.clone(), value, ..Answer::default() };
+                let answer = Answer {
+                    question: question.id.clone(),
+                    value,
+                    ..Answer::default()
+                };
                 self.take_answer(&answer, AnsweredBy::Client);
                 self.work.waits.answering_messages.push(note.id);
             }
@@ -322,14 +423,20 @@ impl Step<'_> {
         let waits = &mut self.work.waits;
         match signal {
             Signal::Cancel(error) | Signal::Interrupt(error) => {
-                self.work.cancellation.get_or_insert((self.now, error.clone()));
+                self.work
+                    .cancellation
+                    .get_or_insert((self.now, error.clone()));
             }
             Signal::Orphan(error) => {
                 waits.is_orphaned |= self.work.cancellation.is_none();
                 self.take_signal(&Signal::Cancel(error.clone()));
             }
             Signal::CancelIfAsking(error) => {
-                if !waits.open.is_empty() && waits.questions().all(|asked| asked.admits(Respondent::Client)) {
+                if !waits.open.is_empty()
+                    && waits
+                        .questions()
+                        .all(|asked| asked.admits(Respondent::Client))
+                {
                     self.take_signal(&Signal::Cancel(error.clone()));
                 }
             }
@@ -344,9 +451,11 @@ impl Step<'_> {
             },
             Signal::Limit { lane, rule } => self.limit(*lane, rule),
             Signal::Admit => self.admit(),
-            Signal::Stopped { task, grants, question } => {
-                self.note_stopped(*task, *grants, question.as_deref())
-            }
+            Signal::Stopped {
+                task,
+                grants,
+                question,
+            } => self.note_stopped(*task, *grants, question.as_deref()),
             // `Job` passes it on as `ChangeBudget` if it matters.
             Signal::Refunded(_) => {}
             Signal::ChangeBudget(totals) => self.change_budget(totals),
@@ -373,8 +482,13 @@ impl Step<'_> {
             Signal::Answer(answer, _) if waits.has_expired(&answer.question) => {}
             Signal::Answer(answer, by) => self.take_answer(answer, *by),
             Signal::Withdraw(task) => {
-                let asked = waits.questions().filter(|question| question.task_id == Some(*task));
-                for question in asked.map(|question| question.id.clone()).collect::<Vec<_>>() {
+                let asked = waits
+                    .questions()
+                    .filter(|question| question.task_id == Some(*task));
+                for question in asked
+                    .map(|question| question.id.clone())
+                    .collect::<Vec<_>>()
+                {
                     self.withdraw(question, "the task that asked the question has ended");
                 }
             }

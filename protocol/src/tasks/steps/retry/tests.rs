@@ -23,25 +23,43 @@ fn records(lines: &[&str]) -> Vec<StepRecord> {
 }
 
 /// The numbers that are dropped and reopened, or the refusal's sentence.
-fn plan(lines: &[&str], status: TaskStatus, from: Option<Json>) -> Result<Option<[Vec<u32>; 2]>, String> {
+fn plan(
+    lines: &[&str],
+    status: TaskStatus,
+    from: Option<Json>,
+) -> Result<Option<[Vec<u32>; 2]>, String> {
     let planned = RetryRequest { from }.plan(TaskId::from_bytes([1; 16]), status, &records(lines));
     let planned = planned.map_err(|refusal| refusal.sentence().to_owned())?;
-    Ok(planned.map(|Inheritance { dropped, reopened, .. }| [dropped, reopened]))
+    Ok(planned.map(
+        |Inheritance {
+             dropped, reopened, ..
+         }| [dropped, reopened],
+    ))
 }
 
 fn after_failure(lines: &[&str], from: Option<&str>) -> Option<[Vec<u32>; 2]> {
     plan(lines, TaskStatus::Failed, from.map(Json::of)).unwrap()
 }
 
-const ORDER: [&str; 3] = ["reserve step completed 0 1", "pay step completed 1 2", "ship step failed 2 3"];
+const ORDER: [&str; 3] = [
+    "reserve step completed 0 1",
+    "pay step completed 1 2",
+    "ship step failed 2 3",
+];
 
 #[test]
 fn a_retry_runs_only_the_failed_step_unless_it_names_an_earlier_one() {
     assert_eq!(after_failure(&ORDER, None), Some([vec![], vec![3]]));
     assert_eq!(after_failure(&ORDER, Some("ship")), Some([vec![], vec![3]]));
     assert_eq!(after_failure(&ORDER, Some("pay")), Some([vec![2], vec![3]]));
-    assert_eq!(plan(&ORDER, TaskStatus::Failed, Some(Json::of(&2))), Ok(Some([vec![2], vec![3]])));
-    assert_eq!(after_failure(&ORDER, Some("reserve")), Some([vec![1, 2], vec![3]]));
+    assert_eq!(
+        plan(&ORDER, TaskStatus::Failed, Some(Json::of(&2))),
+        Ok(Some([vec![2], vec![3]]))
+    );
+    assert_eq!(
+        after_failure(&ORDER, Some("reserve")),
+        Some([vec![1, 2], vec![3]])
+    );
     assert_eq!(after_failure(&ORDER, Some("start")), None);
     assert_eq!(after_failure(&[], None), None);
 }
@@ -56,17 +74,33 @@ fn from_must_name_exactly_one_step() {
 
 #[test]
 fn after_a_cleanup_the_caller_has_to_choose() {
-    let refunded = ["pay step completed 0 1", "refund! step completed 2 3", "ship step failed 1 4"];
+    let refunded = [
+        "pay step completed 0 1",
+        "refund! step completed 2 3",
+        "ship step failed 1 4",
+    ];
     assert!(
-        plan(&refunded, TaskStatus::Failed, None).unwrap_err().contains("'refund' ran after the failure")
+        plan(&refunded, TaskStatus::Failed, None)
+            .unwrap_err()
+            .contains("'refund' ran after the failure")
     );
-    assert_eq!(after_failure(&refunded, Some("ship")), Some([vec![2], vec![3]]));
+    assert_eq!(
+        after_failure(&refunded, Some("ship")),
+        Some([vec![2], vec![3]])
+    );
 }
 
 #[test]
 fn a_step_that_ran_beside_the_chosen_one_is_kept() {
-    let parallel = ["a step completed 0 1", "b step completed 0 2", "c step failed 2 3"];
-    assert_eq!(after_failure(&parallel, Some("a")), Some([vec![1], vec![3]]));
+    let parallel = [
+        "a step completed 0 1",
+        "b step completed 0 2",
+        "c step failed 2 3",
+    ];
+    assert_eq!(
+        after_failure(&parallel, Some("a")),
+        Some([vec![1], vec![3]])
+    );
 }
 
 #[test]
@@ -77,8 +111,14 @@ fn starting_inside_a_step_reopens_that_step() {
         "b step completed 1 2 1",
         "end step failed 3 4",
     ];
-    assert_eq!(after_failure(&nested, Some("b")), Some([vec![3], vec![1, 4]]));
-    assert_eq!(after_failure(&nested, Some("tool")), Some([vec![1, 2, 3], vec![4]]));
+    assert_eq!(
+        after_failure(&nested, Some("b")),
+        Some([vec![3], vec![1, 4]])
+    );
+    assert_eq!(
+        after_failure(&nested, Some("tool")),
+        Some([vec![1, 2, 3], vec![4]])
+    );
 }
 
 #[test]
@@ -97,18 +137,31 @@ fn failed_children_are_continued_and_open_questions_asked_again() {
 
 #[test]
 fn only_a_cancelled_task_asks_for_its_approvals_again() {
-    let approved = ["name question completed 0 1", "go approval completed 1 2", "pay step completed 2 3"];
+    let approved = [
+        "name question completed 0 1",
+        "go approval completed 1 2",
+        "pay step completed 2 3",
+    ];
     assert_eq!(after_failure(&approved, None), Some([vec![], vec![]]));
-    assert_eq!(plan(&approved, TaskStatus::Cancelled, None), Ok(Some([vec![2], vec![]])));
+    assert_eq!(
+        plan(&approved, TaskStatus::Cancelled, None),
+        Ok(Some([vec![2], vec![]]))
+    );
 }
 
 #[test]
 fn a_wait_inside_a_step_that_may_run_again_begins_anew() {
-    for (status, fates) in
-        [("withdrawn", [vec![4], vec![3]]), ("caught", [vec![4], vec![3]]), ("completed", [vec![], vec![]])]
-    {
+    for (status, fates) in [
+        ("withdrawn", [vec![4], vec![3]]),
+        ("caught", [vec![4], vec![3]]),
+        ("completed", [vec![], vec![]]),
+    ] {
         let outer = format!("branch step {status} 0 2");
-        let inside = ["inner step withdrawn 0 1 1", "child call waiting 0 - 2", "may approval waiting 0 - 1"];
+        let inside = [
+            "inner step withdrawn 0 1 1",
+            "child call waiting 0 - 2",
+            "may approval waiting 0 - 1",
+        ];
         let lines: Vec<&str> = [outer.as_str()].into_iter().chain(inside).collect();
         assert_eq!(after_failure(&lines, None), Some(fates), "{status}");
     }
@@ -118,17 +171,28 @@ fn a_wait_inside_a_step_that_may_run_again_begins_anew() {
 fn start_is_refused_if_a_step_has_that_name() {
     let steps = ["pay step completed 0 1", "start step failed 1 2"];
     let from = |from| plan(&steps, TaskStatus::Failed, Some(from));
-    assert!(from(Json::of("start")).unwrap_err().contains("Use 2 to retry from that step, or 0"));
+    assert!(
+        from(Json::of("start"))
+            .unwrap_err()
+            .contains("Use 2 to retry from that step, or 0")
+    );
     assert_eq!(from(Json::of(&2)), Ok(Some([vec![], vec![2]])));
     assert_eq!(from(Json::of(&0)), Ok(None));
 }
 
 #[test]
 fn a_failed_child_that_the_handler_acted_on_runs_again_only_on_request() {
-    let order = ["card call caught 0 1", "invoice step completed 1 2", "ship step failed 2 3"];
+    let order = [
+        "card call caught 0 1",
+        "invoice step completed 1 2",
+        "ship step failed 2 3",
+    ];
     assert_eq!(after_failure(&order, None), Some([vec![], vec![3]]));
     assert_eq!(after_failure(&order, Some("ship")), Some([vec![], vec![3]]));
-    assert_eq!(after_failure(&order, Some("card")), Some([vec![1, 2], vec![3]]));
+    assert_eq!(
+        after_failure(&order, Some("card")),
+        Some([vec![1, 2], vec![3]])
+    );
 }
 
 #[test]
@@ -148,8 +212,19 @@ fn later_work_in_the_same_map_or_another_scope_does_not_act_on_a_failure() {
 #[test]
 fn the_children_that_lost_a_race_are_continued_only_if_that_race_runs_again() {
     let race = |status: &'static str| {
-        [status, "a branch withdrawn 0 - 1", "a call withdrawn 0 - 2", "after step failed 1 2"]
+        [
+            status,
+            "a branch withdrawn 0 - 1",
+            "a call withdrawn 0 - 2",
+            "after step failed 1 2",
+        ]
     };
-    assert_eq!(after_failure(&race("race race failed 0 1"), None), Some([vec![], vec![1, 3, 4]]));
-    assert_eq!(after_failure(&race("race race completed 0 1"), None), Some([vec![], vec![4]]));
+    assert_eq!(
+        after_failure(&race("race race failed 0 1"), None),
+        Some([vec![], vec![1, 3, 4]])
+    );
+    assert_eq!(
+        after_failure(&race("race race completed 0 1"), None),
+        Some([vec![], vec![4]])
+    );
 }

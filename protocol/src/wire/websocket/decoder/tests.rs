@@ -4,7 +4,10 @@ use proptest::prelude::*;
 
 use super::*;
 
-const LIMITS: DecoderLimits = DecoderLimits { message_bytes_max: 1_000, fragments_max: 4 };
+const LIMITS: DecoderLimits = DecoderLimits {
+    message_bytes_max: 1_000,
+    fragments_max: 4,
+};
 
 fn client_frame(first: u8, payload: &[u8]) -> Vec<u8> {
     let mask = [0x37, 0xfa, 0x21, 0x3d];
@@ -21,7 +24,12 @@ fn client_frame(first: u8, payload: &[u8]) -> Vec<u8> {
         }
     }
     frame.extend_from_slice(&mask);
-    frame.extend(payload.iter().zip(mask.iter().cycle()).map(|(byte, mask)| byte ^ mask));
+    frame.extend(
+        payload
+            .iter()
+            .zip(mask.iter().cycle())
+            .map(|(byte, mask)| byte ^ mask),
+    );
     frame
 }
 
@@ -72,7 +80,15 @@ fn messages_fragments_and_control_frames_in_between() {
     assert_eq!(error, None);
     assert_eq!(
         log,
-        ["text héllo", "fragment", "ping [112]", "text é", "binary [1, 2]", "pong", "close Some(1001)"]
+        [
+            "text héllo",
+            "fragment",
+            "ping [112]",
+            "text é",
+            "binary [1, 2]",
+            "pong",
+            "close Some(1001)"
+        ]
     );
 }
 
@@ -83,10 +99,22 @@ fn every_breach_has_its_close_code() {
     let negative = vec![0x81, 0xFF, 0x80, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4];
     let long_form = vec![0x81, 0xFE, 0, 5, 1, 2, 3, 4];
     for (frames, code, reason) in [
-        (vec![unmasked], 1002, "a client must mask its WebSocket frames"),
-        (vec![client_frame(0xC1, b"a")], 1002, "reserved bits are set"),
+        (
+            vec![unmasked],
+            1002,
+            "a client must mask its WebSocket frames",
+        ),
+        (
+            vec![client_frame(0xC1, b"a")],
+            1002,
+            "reserved bits are set",
+        ),
         (vec![client_frame(0x83, b"a")], 1002, "unknown opcode"),
-        (vec![client_frame(0x80, b"a")], 1002, "continuation frame without a preceding fragment"),
+        (
+            vec![client_frame(0x80, b"a")],
+            1002,
+            "continuation frame without a preceding fragment",
+        ),
         (
             vec![client_frame(0x01, b"a"), client_frame(0x81, b"b")],
             1002,
@@ -97,23 +125,74 @@ fn every_breach_has_its_close_code() {
             1002,
             "a new message began before the last fragment of the previous message",
         ),
-        (vec![client_frame(0x09, b"a")], 1002, "a control frame must not be fragmented"),
-        (vec![client_frame(0x8A, &[0; 126])], 1002, "control frame over 125 bytes"),
-        (vec![client_frame(0x88, &[0; 126])], 1002, "control frame over 125 bytes"),
-        (vec![client_frame(0x88, &[3])], 1002, "a close frame's payload must not be exactly one byte"),
-        (vec![client_frame(0x88, &1005_u16.to_be_bytes())], 1002, "invalid close code"),
-        (vec![client_frame(0x88, &[3, 232, 0xFF])], 1007, "text is not UTF-8"),
+        (
+            vec![client_frame(0x09, b"a")],
+            1002,
+            "a control frame must not be fragmented",
+        ),
+        (
+            vec![client_frame(0x8A, &[0; 126])],
+            1002,
+            "control frame over 125 bytes",
+        ),
+        (
+            vec![client_frame(0x88, &[0; 126])],
+            1002,
+            "control frame over 125 bytes",
+        ),
+        (
+            vec![client_frame(0x88, &[3])],
+            1002,
+            "a close frame's payload must not be exactly one byte",
+        ),
+        (
+            vec![client_frame(0x88, &1005_u16.to_be_bytes())],
+            1002,
+            "invalid close code",
+        ),
+        (
+            vec![client_frame(0x88, &[3, 232, 0xFF])],
+            1007,
+            "text is not UTF-8",
+        ),
         (vec![client_frame(0x81, &[0xFF])], 1007, "text is not UTF-8"),
-        (vec![client_frame(0x01, b"a"), client_frame(0x80, &[0xC3])], 1007, "text is not UTF-8"),
-        (vec![client_frame(0x81, &[b'a'; 1_001])], 1009, "message too large"),
-        (vec![client_frame(0x01, &[b'a'; 600]), client_frame(0x80, &[b'a'; 401])], 1009, "message too large"),
+        (
+            vec![client_frame(0x01, b"a"), client_frame(0x80, &[0xC3])],
+            1007,
+            "text is not UTF-8",
+        ),
+        (
+            vec![client_frame(0x81, &[b'a'; 1_001])],
+            1009,
+            "message too large",
+        ),
+        (
+            vec![
+                client_frame(0x01, &[b'a'; 600]),
+                client_frame(0x80, &[b'a'; 401]),
+            ],
+            1009,
+            "message too large",
+        ),
         (vec![huge], 1009, "message too large"),
-        (vec![negative], 1002, "a frame's length must be encoded in as few bytes as possible"),
-        (vec![long_form], 1002, "a frame's length must be encoded in as few bytes as possible"),
+        (
+            vec![negative],
+            1002,
+            "a frame's length must be encoded in as few bytes as possible",
+        ),
+        (
+            vec![long_form],
+            1002,
+            "a frame's length must be encoded in as few bytes as possible",
+        ),
     ] {
         assert_eq!(error_of(&frames), (code, reason));
     }
-    let many = [vec![client_frame(0x01, b"")], vec![client_frame(0x00, b""); 4]].concat();
+    let many = [
+        vec![client_frame(0x01, b"")],
+        vec![client_frame(0x00, b""); 4],
+    ]
+    .concat();
     assert_eq!(error_of(&many), (1009, "too many fragments"));
 }
 
@@ -123,14 +202,22 @@ fn the_limit_itself_is_allowed_and_an_announced_length_reserves_nothing() {
     assert_eq!((log.len(), error), (1, None));
     let mut decoder = Decoder::default();
     let mut head = client_frame(0x82, &[7; 1_000])[..8].to_vec();
-    assert_eq!(decoder.decode(&mut head, LIMITS), Ok(Decoded::Incomplete { need: 1_008 }));
+    assert_eq!(
+        decoder.decode(&mut head, LIMITS),
+        Ok(Decoded::Incomplete { need: 1_008 })
+    );
     assert!(!decoder.holds_fragments());
 }
 
 #[test]
 fn a_finished_fragmented_message_is_given_back() {
     let mut decoder = Decoder::default();
-    let mut bytes = [client_frame(0x01, b"a"), client_frame(0x80, b"b"), client_frame(0x81, b"c")].concat();
+    let mut bytes = [
+        client_frame(0x01, b"a"),
+        client_frame(0x80, b"b"),
+        client_frame(0x81, b"c"),
+    ]
+    .concat();
     let mut at = 0;
     for _ in 0..3 {
         match decoder.decode(&mut bytes[at..], LIMITS).unwrap() {

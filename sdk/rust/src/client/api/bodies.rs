@@ -19,10 +19,17 @@ impl Api {
     pub async fn upload(&self, path: &str, content: &Content) -> Result<Value> {
         let mut tries = Tries::default();
         loop {
-            let mut request =
-                tries.client(self).await?.request(Method::POST, path, &[], Bytes::new())?.map(drop);
-            request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_str(&content.media_type)?);
-            request.headers_mut().insert(CONTENT_LENGTH, content.size.into());
+            let mut request = tries
+                .client(self)
+                .await?
+                .request(Method::POST, path, &[], Bytes::new())?
+                .map(drop);
+            request
+                .headers_mut()
+                .insert(CONTENT_TYPE, HeaderValue::from_str(&content.media_type)?);
+            request
+                .headers_mut()
+                .insert(CONTENT_LENGTH, content.size.into());
             match self.upload_once(request, content).await {
                 Err(error) => {
                     content.check()?;
@@ -41,7 +48,9 @@ impl Api {
             let pieces = content.pieces_sent();
             match timeout(RESPONSE_TIMEOUT, &mut sending).await {
                 Ok(sent) => break sent.map_err(|error| self.unreachable(error))?,
-                Err(_) if content.pieces_sent() == pieces => return Err(self.unreachable("timed out")),
+                Err(_) if content.pieces_sent() == pieces => {
+                    return Err(self.unreachable("timed out"));
+                }
                 Err(_) => {}
             }
         };
@@ -119,14 +128,21 @@ impl Download {
             Some(open) => open,
             None => self.connect().await?,
         };
-        let frame = timeout(RESPONSE_TIMEOUT, body.frame()).await.ok().flatten().and_then(Result::ok);
+        let frame = timeout(RESPONSE_TIMEOUT, body.frame())
+            .await
+            .ok()
+            .flatten()
+            .and_then(Result::ok);
         let frame = frame.ok_or_else(|| self.api.unreachable("the download was interrupted"))?;
         let piece = frame.into_data().unwrap_or_default();
         let end = start + piece.len() as u64;
         if end > self.size {
             return Err(Error::coded(
                 "invalid_response",
-                format!("the download from {} returned more bytes than the size of the file", self.api.url),
+                format!(
+                    "the download from {} returned more bytes than the size of the file",
+                    self.api.url
+                ),
             ));
         }
         let known = (self.given.min(end) - start) as usize;
@@ -140,8 +156,12 @@ impl Download {
         let range = format!("bytes={}-", self.given);
         let headers = [("range", range.as_str())];
         let headers = &headers[..usize::from(self.given > 0)];
-        let request =
-            self.tries.client(api).await?.request(Method::GET, &self.path, headers, Bytes::new())?;
+        let request = self.tries.client(api).await?.request(
+            Method::GET,
+            &self.path,
+            headers,
+            Bytes::new(),
+        )?;
         let response = api.send(request).await?;
         match response.status() {
             // A proxy may ignore the range.

@@ -32,9 +32,20 @@ pub(super) struct ToolCall {
 
 impl ToolCall {
     pub fn name(&self) -> String {
-        let given = self.part["name"].as_str().filter(|name| !name.is_empty()).unwrap_or("tool");
+        let given = self.part["name"]
+            .as_str()
+            .filter(|name| !name.is_empty())
+            .unwrap_or("tool");
         let characters = given.chars().take(NAME_CHARS_MAX);
-        characters.map(|character| if suits_names(character) { character } else { '_' }).collect()
+        characters
+            .map(|character| {
+                if suits_names(character) {
+                    character
+                } else {
+                    '_'
+                }
+            })
+            .collect()
     }
 
     pub fn arguments(&self) -> Value {
@@ -49,12 +60,24 @@ impl ToolCall {
     }
 
     fn end(&mut self, result: &Value, is_suspect: bool) {
-        let error = if result["denied"] == true { &json!("denied") } else { &result["error"] };
+        let error = if result["denied"] == true {
+            &json!("denied")
+        } else {
+            &result["error"]
+        };
         self.has_result = true;
         self.is_error = !error.is_null();
-        let said = as_text(&without_files(if self.is_error { error } else { &result["output"] }));
+        let said = as_text(&without_files(if self.is_error {
+            error
+        } else {
+            &result["output"]
+        }));
         // Anthropic refuses an error without a text.
-        self.result = if self.is_error && is_blank(&said) { "error".into() } else { shown(said, is_suspect) };
+        self.result = if self.is_error && is_blank(&said) {
+            "error".into()
+        } else {
+            shown(said, is_suspect)
+        };
     }
 }
 
@@ -70,16 +93,25 @@ pub(super) struct Exchange {
 
 impl Exchange {
     fn new(role: &'static str) -> Self {
-        Self { role, ..Self::default() }
+        Self {
+            role,
+            ..Self::default()
+        }
     }
 
     fn note(role: &'static str, note: &str) -> Self {
-        Self { paragraphs: vec![note.to_owned()], ..Self::new(role) }
+        Self {
+            paragraphs: vec![note.to_owned()],
+            ..Self::new(role)
+        }
     }
 
     pub fn text(&self) -> String {
         let paragraphs = self.paragraphs.iter().map(String::as_str);
-        paragraphs.filter(|paragraph| !is_blank(paragraph)).collect::<Vec<_>>().join("\n\n")
+        paragraphs
+            .filter(|paragraph| !is_blank(paragraph))
+            .collect::<Vec<_>>()
+            .join("\n\n")
     }
 
     pub fn is_system(&self) -> bool {
@@ -121,8 +153,14 @@ pub(super) fn exchanges_of(messages: &[HistoryMessage], suits: fn(&File) -> bool
     if said.is_empty() {
         return said;
     }
-    let (system, others): (Vec<Exchange>, Vec<Exchange>) = said.into_iter().partition(Exchange::is_system);
-    system.into_iter().reduce(Exchange::followed_by).into_iter().chain(alternating(others)).collect()
+    let (system, others): (Vec<Exchange>, Vec<Exchange>) =
+        said.into_iter().partition(Exchange::is_system);
+    system
+        .into_iter()
+        .reduce(Exchange::followed_by)
+        .into_iter()
+        .chain(alternating(others))
+        .collect()
 }
 
 fn alternating(exchanges: Vec<Exchange>) -> Vec<Exchange> {
@@ -166,7 +204,10 @@ struct Reader {
 impl Reader {
     fn read(&mut self, message: &HistoryMessage, is_last: bool, suits: fn(&File) -> bool) {
         let roles = ["system", "developer", "assistant", "tool"];
-        let role = roles.into_iter().find(|role| *role == message.role).unwrap_or("user");
+        let role = roles
+            .into_iter()
+            .find(|role| *role == message.role)
+            .unwrap_or("user");
         self.is_open = false;
         self.is_suspect = !matches!(role, "system" | "developer")
             && message.parts.iter().any(|part| part["suspect"] == true);
@@ -181,10 +222,17 @@ impl Reader {
         }
         // A later message may still bring a result, but it replaces none.
         let exchanges = &self.exchanges;
-        self.callers.retain(|id, place| exchanges[*place].calls.iter().any(|call| call.is_open(id)));
+        self.callers
+            .retain(|id, place| exchanges[*place].calls.iter().any(|call| call.is_open(id)));
     }
 
-    fn read_content(&mut self, role: &'static str, part: &Value, is_last: bool, suits: fn(&File) -> bool) {
+    fn read_content(
+        &mut self,
+        role: &'static str,
+        part: &Value,
+        is_last: bool,
+        suits: fn(&File) -> bool,
+    ) {
         let said = text(&part["text"]);
         let protocol = text(&part["protocol"]);
         match text(&part["type"]) {
@@ -196,7 +244,9 @@ impl Reader {
             "file" => {
                 let file = File::of(part, is_last);
                 if self.is_suspect {
-                    self.exchange(role).paragraphs.push(file.to_text(HARMLESS_LENGTH_MAX));
+                    self.exchange(role)
+                        .paragraphs
+                        .push(file.to_text(HARMLESS_LENGTH_MAX));
                     self.is_in_text = false;
                 } else if role == "user" && suits(&file) {
                     self.exchange(role).files.push(file);
@@ -210,9 +260,16 @@ impl Reader {
             "raw" if role == "user" && matches!(protocol, "openai" | "ag-ui") => {
                 self.add_paragraph(role, "[Attachment, not shown]".to_owned());
             }
-            "raw" if role == "assistant" && protocol == "openai" && is_reasoning(&part["event"]["delta"]) => {
+            "raw"
+                if role == "assistant"
+                    && protocol == "openai"
+                    && is_reasoning(&part["event"]["delta"]) =>
+            {
                 let place = self.reply();
-                self.exchanges[place].reasoning.deltas.push(part["event"]["delta"].clone());
+                self.exchanges[place]
+                    .reasoning
+                    .deltas
+                    .push(part["event"]["delta"].clone());
             }
             _ => {}
         }
@@ -224,7 +281,9 @@ impl Reader {
             "tool_result" => {
                 let call = text(&part["call"]);
                 match self.reasons.remove(call) {
-                    Some(reason) if !reason.is_empty() && part["denied"] == true && !has_older_lists() => {
+                    Some(reason)
+                        if !reason.is_empty() && part["denied"] == true && !has_older_lists() =>
+                    {
                         self.add_result(call, &json!({ "error": format!("denied: {reason}") }));
                     }
                     _ => self.add_result(call, part),
@@ -238,7 +297,10 @@ impl Reader {
                         _ => continue,
                     };
                     if question["task_id"].is_null() && question["call"].is_string() {
-                        calls.insert(text(&question["id"]).to_owned(), text(&question["call"]).to_owned());
+                        calls.insert(
+                            text(&question["id"]).to_owned(),
+                            text(&question["call"]).to_owned(),
+                        );
                     }
                 }
             }
@@ -247,7 +309,10 @@ impl Reader {
                     self.reasons.insert(call, text(&part["reason"]).to_owned());
                 }
                 if let Some(call) = self.asked.remove(text(&part["question"])) {
-                    self.add_result(&call, &json!({ "output": part["value"], "error": part["error"] }));
+                    self.add_result(
+                        &call,
+                        &json!({ "output": part["value"], "error": part["error"] }),
+                    );
                 }
             }
             _ => {}
@@ -255,7 +320,9 @@ impl Reader {
     }
 
     fn last(&self, role: &str) -> Option<&Exchange> {
-        self.exchanges.last().filter(|last| self.is_open && last.role == role)
+        self.exchanges
+            .last()
+            .filter(|last| self.is_open && last.role == role)
     }
 
     fn begin(&mut self, role: &'static str) {
@@ -275,7 +342,10 @@ impl Reader {
 
     /// The place of the exchange for a call. After a result the model has replied anew.
     fn reply(&mut self) -> usize {
-        if self.last("assistant").is_none_or(|last| last.calls.iter().any(|call| call.has_result)) {
+        if self
+            .last("assistant")
+            .is_none_or(|last| last.calls.iter().any(|call| call.has_result))
+        {
             self.begin("assistant");
         }
         self.exchanges.len() - 1
@@ -312,7 +382,13 @@ impl Reader {
             id = format!("call{number:05}");
             number += 1;
         }
-        let call = ToolCall { part, id, result: NO_RESULT.to_owned(), is_error: true, has_result: false };
+        let call = ToolCall {
+            part,
+            id,
+            result: NO_RESULT.to_owned(),
+            is_error: true,
+            has_result: false,
+        };
         self.exchanges[place].calls.push(call);
         place
     }
@@ -336,7 +412,11 @@ fn shown(said: String, is_suspect: bool) -> String {
     }
     let half = HARMLESS_LENGTH_MAX / 2;
     let end = said.chars().skip(said.chars().count() - half);
-    said.chars().take(half).chain(" […] ".chars()).chain(end).collect()
+    said.chars()
+        .take(half)
+        .chain(" […] ".chars())
+        .chain(end)
+        .collect()
 }
 
 /// What Anthropic allows in a call's id, and OpenAI in a tool's name.

@@ -25,16 +25,25 @@ const SIGNATURES: [(&str, usize, &[u8]); 6] = [
     (PDF, 0, b"%PDF-"),
 ];
 /// HEIC and AVIF, BMP, TIFF, and SVG or a web page, which people save under the names of the formats above.
-const OTHER_SIGNATURES: [(usize, &[u8]); 5] =
-    [(4, b"ftyp"), (0, b"BM"), (0, b"II*\0"), (0, b"MM\0*"), (0, b"<")];
-const OTHER_IMAGE_ENDINGS: [&str; 8] = [".avif", ".bmp", ".heic", ".heif", ".ico", ".svg", ".tif", ".tiff"];
+const OTHER_SIGNATURES: [(usize, &[u8]); 5] = [
+    (4, b"ftyp"),
+    (0, b"BM"),
+    (0, b"II*\0"),
+    (0, b"MM\0*"),
+    (0, b"<"),
+];
+const OTHER_IMAGE_ENDINGS: [&str; 8] = [
+    ".avif", ".bmp", ".heic", ".heif", ".ico", ".svg", ".tif", ".tiff",
+];
 /// The fields in which MCP, providers and frameworks put a file's type and its base64.
 const TYPE_FIELDS: [&str; 4] = ["media_type", "mediaType", "mime_type", "mimeType"];
 const CONTENT_FIELDS: [&str; 3] = ["data", "base64", "blob"];
 /// A shorter string may as well be a word or an id.
 const BASE64_CHARS_MIN: usize = 64;
-const UNPADDED: GeneralPurpose =
-    GeneralPurpose::new(&alphabet::STANDARD, NO_PAD.with_decode_allow_trailing_bits(true));
+const UNPADDED: GeneralPurpose = GeneralPurpose::new(
+    &alphabet::STANDARD,
+    NO_PAD.with_decode_allow_trailing_bits(true),
+);
 
 /// Anthropic allows 5 MiB of base64.
 const IMAGE_BYTES_MAX: usize = 5 * 1024 * 1024 / 4 * 3;
@@ -64,24 +73,56 @@ impl File {
         let url = text(&part["url"]);
         let declared = text(&part["media_type"]).to_lowercase();
         let reference = part["file_id"].as_str().map(reference_to);
-        let file =
-            Self { name: text(&part["name"]).into(), reference, is_in_last_message, ..Self::default() };
+        let file = Self {
+            name: text(&part["name"]).into(),
+            reference,
+            is_in_last_message,
+            ..Self::default()
+        };
         let Some(inline) = after_scheme(url, "data:") else {
-            let path = url.split(['?', '#']).next().unwrap_or_default().to_lowercase();
+            let path = url
+                .split(['?', '#'])
+                .next()
+                .unwrap_or_default()
+                .to_lowercase();
             let is_other_image = essence(&declared) == "image/*"
-                && OTHER_IMAGE_ENDINGS.iter().any(|ending| path.ends_with(*ending));
-            let media_type = if is_other_image { UNKNOWN } else { essence(&declared) };
-            return Self { media_type: media_type.into(), link: url.into(), ..file };
+                && OTHER_IMAGE_ENDINGS
+                    .iter()
+                    .any(|ending| path.ends_with(*ending));
+            let media_type = if is_other_image {
+                UNKNOWN
+            } else {
+                essence(&declared)
+            };
+            return Self {
+                media_type: media_type.into(),
+                link: url.into(),
+                ..file
+            };
         };
         let (header, body) = inline.split_once(',').unwrap_or((inline, ""));
         let header = header.to_lowercase();
         let body: Vec<u8> = percent_decode_str(body).collect();
-        let content = if header.ends_with("base64") { from_base64(&body) } else { body };
+        let content = if header.ends_with("base64") {
+            from_base64(&body)
+        } else {
+            body
+        };
         let is_vague = essence(&declared) == UNKNOWN || declared.contains('*');
-        let media_type = type_of(&content, essence(if is_vague { &header } else { &declared })).to_owned();
+        let media_type = type_of(
+            &content,
+            essence(if is_vague { &header } else { &declared }),
+        )
+        .to_owned();
         let declared_encoding = charset::declared(&declared).or_else(|| charset::declared(&header));
         let is_latin_1 = declared.contains("iso-8859-1") || header.contains("iso-8859-1");
-        Self { media_type, content, declared_encoding, is_latin_1, ..file }
+        Self {
+            media_type,
+            content,
+            declared_encoding,
+            is_latin_1,
+            ..file
+        }
     }
 
     pub fn base64(&self) -> String {
@@ -115,7 +156,11 @@ impl File {
 
     fn is_large_image(&self) -> bool {
         let side_at = |start: usize| {
-            self.content.iter().skip(start).take(4).fold(0_u32, |side, byte| (side << 8) | u32::from(*byte))
+            self.content
+                .iter()
+                .skip(start)
+                .take(4)
+                .fold(0_u32, |side, byte| (side << 8) | u32::from(*byte))
         };
         let is_png = has_at(&self.content, 12, b"IHDR");
         let has_long_side = is_png && side_at(16).max(side_at(20)) > IMAGE_SIDE_PIXELS_MAX;
@@ -135,13 +180,22 @@ impl File {
         if !self.is_in_last_message {
             return self.suits_anthropic();
         }
-        let is_recording = self.media_type.starts_with("audio/") || self.media_type.starts_with("video/");
-        (self.is_image_or_pdf() && self.is_reachable()) || (is_recording && self.is_inline_or_https())
+        let is_recording =
+            self.media_type.starts_with("audio/") || self.media_type.starts_with("video/");
+        (self.is_image_or_pdf() && self.is_reachable())
+            || (is_recording && self.is_inline_or_https())
     }
 
     /// A text file's content, or else a note.
     pub fn to_text(&self, bytes_max: usize) -> String {
-        let Self { name, media_type, link, reference, content, .. } = self;
+        let Self {
+            name,
+            media_type,
+            link,
+            reference,
+            content,
+            ..
+        } = self;
         let label = if name.is_empty() {
             format!("File ({media_type})")
         } else {
@@ -150,11 +204,23 @@ impl File {
         // With a reference a tool can read the file.
         let address = reference.as_ref().unwrap_or(link);
         let is_named = (1..=URL_CHARS_MAX).contains(&address.chars().count());
-        let place = if is_named { format!(" at {address}") } else { String::new() };
+        let place = if is_named {
+            format!(" at {address}")
+        } else {
+            String::new()
+        };
         let is_cut = !self.is_in_last_message && content.len() > EARLIER_TEXT_BYTES_MAX;
-        let shown = if is_cut { &content[..EARLIER_TEXT_BYTES_MAX] } else { content.as_slice() };
+        let shown = if is_cut {
+            &content[..EARLIER_TEXT_BYTES_MAX]
+        } else {
+            content.as_slice()
+        };
         let is_left_out = self.is_image_or_pdf() || shown.len() > bytes_max;
-        let decoded = if is_left_out { String::new() } else { self.decode(shown) };
+        let decoded = if is_left_out {
+            String::new()
+        } else {
+            self.decode(shown)
+        };
         let is_control = |character: char| matches!(character, '\0'..='\x08' | '\x0e'..='\x1a');
         if decoded.is_empty() || decoded.contains(is_control) {
             return format!("[{label}{place}, not shown]");
@@ -170,7 +236,10 @@ impl File {
         if has_older_lists() {
             return self.decode_as_older_library(shown);
         }
-        charset::detect(&self.content, self.declared_encoding).decode_with_bom_removal(shown).0.into_owned()
+        charset::detect(&self.content, self.declared_encoding)
+            .decode_with_bom_removal(shown)
+            .0
+            .into_owned()
     }
 
     fn decode_as_older_library(&self, shown: &[u8]) -> String {
@@ -199,8 +268,14 @@ pub fn inline_bytes(inline: &str) -> Result<Vec<u8>> {
         return Ok(body);
     }
     let content = from_base64(&body);
-    let has_digits = body.iter().any(|byte| !byte.is_ascii_whitespace() && *byte != b'=');
-    if content.is_empty() && has_digits { Err(malformed()) } else { Ok(content) }
+    let has_digits = body
+        .iter()
+        .any(|byte| !byte.is_ascii_whitespace() && *byte != b'=');
+    if content.is_empty() && has_digits {
+        Err(malformed())
+    } else {
+        Ok(content)
+    }
 }
 
 /// A tool's output with text in place of its files. A model cannot read base64, and pays for each character.
@@ -208,7 +283,9 @@ pub(super) fn without_files(output: &Value) -> Value {
     match output {
         Value::Array(items) => Value::Array(items.iter().map(without_files).collect()),
         Value::String(string) => {
-            let file = string.strip_prefix("data:").and_then(|rest| rest.split_once(";base64,"));
+            let file = string
+                .strip_prefix("data:")
+                .and_then(|rest| rest.split_once(";base64,"));
             let shown = file.and_then(|(media_type, encoded)| encoded_as_text(encoded, media_type));
             shown.unwrap_or_else(|| output.clone())
         }
@@ -216,7 +293,8 @@ pub(super) fn without_files(output: &Value) -> Value {
             let declared = TYPE_FIELDS.iter().find_map(|name| output[*name].as_str());
             let cleaned = fields.iter().map(|(name, value)| {
                 let media_type = declared.filter(|_| CONTENT_FIELDS.contains(&name.as_str()));
-                let shown = media_type.and_then(|media_type| encoded_as_text(text(value), media_type));
+                let shown =
+                    media_type.and_then(|media_type| encoded_as_text(text(value), media_type));
                 (name.clone(), shown.unwrap_or_else(|| without_files(value)))
             });
             Value::Object(cleaned.collect())
@@ -252,7 +330,9 @@ fn has_signature(media_type: &str) -> bool {
 }
 
 fn has_at(content: &[u8], start: usize, signature: &[u8]) -> bool {
-    content.get(start..).is_some_and(|rest| rest.starts_with(signature))
+    content
+        .get(start..)
+        .is_some_and(|rest| rest.starts_with(signature))
 }
 
 fn type_of<'a>(content: &[u8], declared: &'a str) -> &'a str {
@@ -261,8 +341,14 @@ fn type_of<'a>(content: &[u8], declared: &'a str) -> &'a str {
             return known;
         }
     }
-    let is_other = OTHER_SIGNATURES.iter().any(|(start, signature)| has_at(content, *start, signature));
-    if (is_other && has_signature(declared)) || declared == "image/*" { UNKNOWN } else { declared }
+    let is_other = OTHER_SIGNATURES
+        .iter()
+        .any(|(start, signature)| has_at(content, *start, signature));
+    if (is_other && has_signature(declared)) || declared == "image/*" {
+        UNKNOWN
+    } else {
+        declared
+    }
 }
 
 /// Takes line breaks, the alphabet for URLs and missing padding. Anything else that is no base64 gives nothing.
@@ -273,7 +359,9 @@ fn from_base64(encoded: &[u8]) -> Vec<u8> {
         b'_' => Some(b'/'),
         digit => Some(digit),
     });
-    UNPADDED.decode(digits.collect::<Vec<u8>>()).unwrap_or_default()
+    UNPADDED
+        .decode(digits.collect::<Vec<u8>>())
+        .unwrap_or_default()
 }
 
 fn from_utf16(content: &[u8], unit_of: fn([u8; 2]) -> u16) -> String {

@@ -21,7 +21,8 @@ impl Reasoning {
     pub fn add(&mut self, part: &Value) {
         let thought = text(&part["text"]);
         if let Some(options) = provider_options(part) {
-            self.parts.push(json!({ "type": "reasoning", "text": thought, "providerOptions": options }));
+            self.parts
+                .push(json!({ "type": "reasoning", "text": thought, "providerOptions": options }));
         }
         let name = text(&part["extra"]["openai"]["field"]);
         if TEXT_FIELDS.contains(&name) {
@@ -51,9 +52,9 @@ impl Reasoning {
             match (text(&signed["signature"]), text(&signed["redactedData"])) {
                 ("", "") => None,
                 ("", data) => Some(json!({ "type": "redacted_thinking", "data": data })),
-                (signature, _) => {
-                    Some(json!({ "type": "thinking", "thinking": part["text"], "signature": signature }))
-                }
+                (signature, _) => Some(
+                    json!({ "type": "thinking", "thinking": part["text"], "signature": signature }),
+                ),
             }
         });
         blocks.chain(self.blocks("thinking_blocks")).collect()
@@ -61,10 +62,16 @@ impl Reasoning {
 
     /// Joins the pieces in which a stream has sent each block. The signature comes with the last.
     fn blocks(&self, name: &str) -> Vec<Value> {
-        let field = if name == "thinking_blocks" { "thinking" } else { "text" };
+        let field = if name == "thinking_blocks" {
+            "thinking"
+        } else {
+            "text"
+        };
         let mut blocks: Vec<Value> = Vec::new();
         for piece in self.deltas.iter().flat_map(|delta| items(&delta[name])) {
-            let Some(fields) = piece.as_object() else { continue };
+            let Some(fields) = piece.as_object() else {
+                continue;
+            };
             let is_continued = |last: &mut Value| {
                 let last = &*last;
                 let is_same = last["type"] == piece["type"] && last["index"] == piece["index"];
@@ -76,7 +83,11 @@ impl Reasoning {
             };
             // Some servers repeat the whole text beside its signature.
             let is_repeat = is_signed(piece) && piece[field] == block[field];
-            let joined = [text(&block[field]), if is_repeat { "" } else { text(&piece[field]) }].concat();
+            let joined = [
+                text(&block[field]),
+                if is_repeat { "" } else { text(&piece[field]) },
+            ]
+            .concat();
             for (key, value) in fields {
                 block[key.as_str()] = value.clone();
             }
@@ -94,7 +105,10 @@ fn is_signed(block: &Value) -> bool {
 }
 
 pub(super) fn is_reasoning(delta: &Value) -> bool {
-    TEXT_FIELDS.iter().chain(&BLOCK_FIELDS).any(|name| !delta[*name].is_null())
+    TEXT_FIELDS
+        .iter()
+        .chain(&BLOCK_FIELDS)
+        .any(|name| !delta[*name].is_null())
 }
 
 /// What providers have attached to a part, by provider.
@@ -102,16 +116,24 @@ pub(super) fn is_reasoning(delta: &Value) -> bool {
 /// An `itemId` is left out: OpenAI refuses one without the items that stood around it.
 pub(super) fn provider_options(part: &Value) -> Option<Value> {
     let extra = &part["extra"];
-    let mut options: Map<String, Value> =
-        extra["ai-sdk"]["providerMetadata"].as_object().cloned().unwrap_or_default();
-    options.entry("anthropic").or_insert_with(|| extra["anthropic"].clone());
+    let mut options: Map<String, Value> = extra["ai-sdk"]["providerMetadata"]
+        .as_object()
+        .cloned()
+        .unwrap_or_default();
+    options
+        .entry("anthropic")
+        .or_insert_with(|| extra["anthropic"].clone());
     options.retain(|_, fields| {
         fields.as_object_mut().is_some_and(|fields| {
             fields.remove("itemId");
             !fields.is_empty()
         })
     });
-    if options.is_empty() { None } else { Some(Value::Object(options)) }
+    if options.is_empty() {
+        None
+    } else {
+        Some(Value::Object(options))
+    }
 }
 
 pub(super) fn add_openai_signature(call: &mut Value, part: &Value) {

@@ -13,7 +13,11 @@ pub struct TextDigest {
 
 impl Default for TextDigest {
     fn default() -> Self {
-        Self { hash: Sha256::new_with_prefix("\""), unhashed: String::new(), length: 0 }
+        Self {
+            hash: Sha256::new_with_prefix("\""),
+            unhashed: String::new(),
+            length: 0,
+        }
     }
 }
 
@@ -26,15 +30,27 @@ impl TextDigest {
     /// Hashes all but what may become a signed URL, which starts with `h` and has no space.
     pub fn compact(&mut self) {
         let word = self.unhashed.rfind(' ').unwrap_or(0);
-        let end = self.unhashed[word..].find('h').map_or(self.unhashed.len(), |start| word + start);
+        let end = self.unhashed[word..]
+            .find('h')
+            .map_or(self.unhashed.len(), |start| word + start);
         let json = quoted(self.unhashed.drain(..end).as_str());
         self.hash.update(&json[1..json.len() - 1]);
     }
 
     /// The length of the text, and what `digest` returns for it.
     pub fn current(&self) -> (usize, String) {
-        let hash = self.hash.clone().chain_update(&quoted(&self.unhashed)[1..]).finalize();
-        (self.length, hash[..12].iter().map(|byte| format!("{byte:02x}")).collect())
+        let hash = self
+            .hash
+            .clone()
+            .chain_update(&quoted(&self.unhashed)[1..])
+            .finalize();
+        (
+            self.length,
+            hash[..12]
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect(),
+        )
     }
 }
 
@@ -49,8 +65,7 @@ mod tests {
 
     #[test]
     fn a_text_has_the_same_digest_in_pieces() {
-        let url =
-            "https://host/api/v1/files/01900000-0000-7000-8000-000000000000/content?expires=1&signature=ah";
+        let url = "https://host/api/v1/files/01900000-0000-7000-8000-000000000000/content?expires=1&signature=ah";
         let (mut growing, mut whole) = (TextDigest::default(), String::new());
         for char in format!("\"潮\" 🌊\n{url} then ({url})").chars() {
             whole.push(char);

@@ -7,27 +7,49 @@ use super::*;
 type Action = (u64, String, String, Option<u64>);
 
 fn join(all: &mut Contenders, records: &Records, key: &str, now: u64) {
-    let Some((parent, name)) = key.rsplit_once('/').filter(|_| all.get(key).is_none()) else { return };
+    let Some((parent, name)) = key.rsplit_once('/').filter(|_| all.get(key).is_none()) else {
+        return;
+    };
     join(all, records, parent, now);
     let kind = serde_json::from_value(name.into()).unwrap_or(Kind::Branch);
     all.join(parent, kind, key, records, now);
 }
 
 fn run(name: &str, actions: Vec<Action>) {
-    let (mut all, mut records, mut started) = (Contenders::default(), Records::default(), HashMap::new());
+    let (mut all, mut records, mut started) =
+        (Contenders::default(), Records::default(), HashMap::new());
     for (now, action, key, value) in actions {
         join(&mut all, &records, &key, now);
-        let (since, value) = (*started.entry(key.clone()).or_insert(now), value.unwrap_or(0));
+        let (since, value) = (
+            *started.entry(key.clone()).or_insert(now),
+            value.unwrap_or(0),
+        );
         let own = all.get_mut(&key).unwrap();
         match action.as_str() {
             "begin" => {}
             "recorded" => {
-                records = Records::new(vec![Record { key, number: 1, ..Record::default() }], HashMap::new())
+                records = Records::new(
+                    vec![Record {
+                        key,
+                        number: 1,
+                        ..Record::default()
+                    }],
+                    HashMap::new(),
+                )
             }
-            "restore" => own.restore(&Record { ended_ms: Some(value), ..Record::default() }),
+            "restore" => own.restore(&Record {
+                ended_ms: Some(value),
+                ..Record::default()
+            }),
             "outcome" => own.hold(own.position_of(value, 0), None),
             "timer" => own.hold(own.position_of(value, 0), Some(since)),
-            "backoff" => own.backoff = Some(Backoff { at: own.position(value).time, until: value, since }),
+            "backoff" => {
+                own.backoff = Some(Backoff {
+                    at: own.position(value).time,
+                    until: value,
+                    since,
+                })
+            }
             "outside" => all.note_outside_end(value, now),
             "finish" => _ = all.finish(&key, now),
             "run" => {
@@ -42,9 +64,18 @@ fn run(name: &str, actions: Vec<Action>) {
             "counts from" => assert_eq!(own.timer_start(now), value, "{name}"),
             "is held for" => {
                 let delay_ms = |(_, rival): (&str, &Contender)| {
-                    rival.delay_ms(all.get(&key).unwrap(), now, rival.backoff.map(|_| false), false)
+                    rival.delay_ms(
+                        all.get(&key).unwrap(),
+                        now,
+                        rival.backoff.map(|_| false),
+                        false,
+                    )
                 };
-                assert_eq!(all.rivals(&key).into_iter().map(delay_ms).max(), Some(value), "{name}");
+                assert_eq!(
+                    all.rivals(&key).into_iter().map(delay_ms).max(),
+                    Some(value),
+                    "{name}"
+                );
             }
             other => panic!("unknown action: {other}"),
         }
@@ -53,7 +84,8 @@ fn run(name: &str, actions: Vec<Action>) {
 
 #[test]
 fn the_clocks_of_branches_follow_the_shared_cases() {
-    let text = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/races.json")).unwrap();
+    let text = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/races.json"))
+        .unwrap();
     for (name, actions) in serde_json::from_str::<BTreeMap<String, Vec<Action>>>(&text).unwrap() {
         run(&name, actions);
     }

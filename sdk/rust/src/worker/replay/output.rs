@@ -39,14 +39,27 @@ impl Replay {
     }
 
     pub fn log(&mut self, key: &str, level: &str, line: &str) {
-        self.logs.add(key, self.operations.get(key).unwrap_or(&self.root), level, line, self.now());
+        self.logs.add(
+            key,
+            self.operations.get(key).unwrap_or(&self.root),
+            level,
+            line,
+            self.now(),
+        );
     }
 
     /// Gives a scope the output of its finished record. Returns whether the stream lacks it, so that it is to be committed.
     pub fn restore_output(&mut self, key: &str) -> Result<bool> {
-        let Some(record) = self.records.get(key) else { return Ok(false) };
-        let (mut output, is_completed) = (record.output.clone(), record.status == Status::Completed);
-        let final_parts = if record.attempt == 0 { 0 } else { record.state.final_parts };
+        let Some(record) = self.records.get(key) else {
+            return Ok(false);
+        };
+        let (mut output, is_completed) =
+            (record.output.clone(), record.status == Status::Completed);
+        let final_parts = if record.attempt == 0 {
+            0
+        } else {
+            record.state.final_parts
+        };
         let lacking = output.split_off(if record.marks.is_some() {
             output.len()
         } else {
@@ -62,7 +75,9 @@ impl Replay {
             return Ok(true);
         }
         scope.is_replaying = false;
-        lacking.into_iter().try_for_each(|part| self.write(key, part))?;
+        lacking
+            .into_iter()
+            .try_for_each(|part| self.write(key, part))?;
         self.unfinished_records.insert(key.to_owned());
         Ok(false)
     }
@@ -82,7 +97,10 @@ impl Replay {
 
     /// Sends a message's part, unless the stream has it for good.
     pub fn show_message(&mut self, key: &str) {
-        if let Some(record) = self.records.get(key).filter(|record| record.marks.is_none())
+        if let Some(record) = self
+            .records
+            .get(key)
+            .filter(|record| record.marks.is_none())
             && let Some(part) = record.output.first()
             && self.unfinished_records.insert(key.to_owned())
         {
@@ -98,7 +116,8 @@ impl Replay {
     /// Sends the held output, then the pending records with a `step` part. `written` are the scope's records.
     pub fn commit(&mut self, key: &str, written: &[String]) -> u64 {
         let scope = self.scope(key);
-        let is_silent = scope.final_parts.is_empty() && scope.unfinished.is_empty() && scope.held.is_empty();
+        let is_silent =
+            scope.final_parts.is_empty() && scope.unfinished.is_empty() && scope.held.is_empty();
         let is_step = matches!(scope.identity.kind, Kind::Step | Kind::Branch | Kind::Race);
         if self.has_failed && is_silent && is_step {
             // The try may be about to fail, and the next must be able to take the failed step's output back.
@@ -107,10 +126,15 @@ impl Replay {
         let path = scope.path.clone();
         for outer in &path {
             let scope = self.operations.get_mut(outer).unwrap_or(&mut self.root);
-            scope.held.iter().for_each(|part| self.outbox.add(part.clone()));
+            scope
+                .held
+                .iter()
+                .for_each(|part| self.outbox.add(part.clone()));
             extend(
                 &mut scope.final_parts,
-                take(&mut scope.unfinished).into_iter().chain(take(&mut scope.held)),
+                take(&mut scope.unfinished)
+                    .into_iter()
+                    .chain(take(&mut scope.held)),
             );
         }
         for (outer, inner) in path.iter().zip(&path[1..]) {
@@ -144,7 +168,10 @@ impl Replay {
     pub(super) fn stop_writing(&mut self, key: &str) {
         if self.writer == key {
             let mut around = self.scope(key).path.iter().rev().skip(1);
-            self.writer = around.find(|outer| self.is_open(outer)).cloned().unwrap_or_default();
+            self.writer = around
+                .find(|outer| self.is_open(outer))
+                .cloned()
+                .unwrap_or_default();
         }
     }
 
@@ -152,6 +179,7 @@ impl Replay {
         for record in take(&mut self.imported) {
             self.outbox.add_commit(false, vec![record], Vec::new());
         }
-        self.outbox.add_commit(is_step, self.records.take_pending(), self.logs.take())
+        self.outbox
+            .add_commit(is_step, self.records.take_pending(), self.logs.take())
     }
 }

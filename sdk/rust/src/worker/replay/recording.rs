@@ -23,9 +23,10 @@ impl Replay {
         let scope = self.scope(key);
         let identity = &scope.identity;
         let namesakes = self.scope(&parent).namesakes.get(&identity.name);
-        let unordered =
-            matches!(identity.recognition, Recognition::Step | Recognition::Arguments | Recognition::Effect)
-                && namesakes.is_some_and(|all| all.is_unordered);
+        let unordered = matches!(
+            identity.recognition,
+            Recognition::Step | Recognition::Arguments | Recognition::Effect
+        ) && namesakes.is_some_and(|all| all.is_unordered);
         let state = RecordState {
             unordered,
             failures: scope.failures,
@@ -33,7 +34,11 @@ impl Replay {
             idempotency_key: scope.idempotency_key.clone(),
             ..RecordState::default()
         };
-        let own = (identity.kind, identity.label.clone(), identity.digest.clone());
+        let own = (
+            identity.kind,
+            identity.label.clone(),
+            identity.digest.clone(),
+        );
         let times = (scope.tries, scope.started_ms, scope.began);
         let record = self.records.change(key);
         (record.kind, record.name, record.digest) = own;
@@ -71,7 +76,15 @@ impl Replay {
     pub fn finish(&mut self, key: &str, outcome: impl FnOnce(&mut Record)) {
         let scope = self.scope(key);
         let mut parts = Vec::new();
-        extend(&mut parts, scope.final_parts.iter().chain(&scope.unfinished).chain(&scope.held).cloned());
+        extend(
+            &mut parts,
+            scope
+                .final_parts
+                .iter()
+                .chain(&scope.unfinished)
+                .chain(&scope.held)
+                .cloned(),
+        );
         let at = self.contenders.finish(key, self.now());
         let record = self.record(key, Status::Completed);
         record.state.at = at;
@@ -93,7 +106,8 @@ impl Replay {
         self.scope_mut(key).held.clear();
         self.finish(key, |record| {
             (record.status, record.error) = (Status::Caught, error.described(None));
-            (record.state.thrown, record.state.exhausted) = (json!(error).to_string(), is_exhausted);
+            (record.state.thrown, record.state.exhausted) =
+                (json!(error).to_string(), is_exhausted);
         });
         let scope = self.operations.get(key).unwrap_or(&self.root);
         let record = self.records.change(key);
@@ -103,7 +117,10 @@ impl Replay {
         }
         record.state.final_parts = scope.final_parts.len();
         // The beginning of the wait for an event has made output final, which only its marks tell a replay.
-        let kept = record.marks.take().filter(|_| scope.identity.kind == Kind::Event);
+        let kept = record
+            .marks
+            .take()
+            .filter(|_| scope.identity.kind == Kind::Event);
         if kept.is_some() {
             record.marks = kept;
         } else if scope.unfinished.is_empty() {
@@ -124,15 +141,18 @@ impl Replay {
 
     /// The steps whose functions are running.
     pub fn running_steps(&self) -> Vec<String> {
-        let runs =
-            |key: &&String| self.scope(key).identity.kind == Kind::Step && self.scope(key).order.is_none();
+        let runs = |key: &&String| {
+            self.scope(key).identity.kind == Kind::Step && self.scope(key).order.is_none()
+        };
         self.working.iter().filter(runs).cloned().collect()
     }
 
     /// Sends what people would miss while a step takes long.
     pub fn save_progress(&mut self) {
         for key in self.running_steps() {
-            if !self.scope(&key).is_recorded && self.scope(&key).started_ms + LONG_STEP_MS < self.now() {
+            if !self.scope(&key).is_recorded
+                && self.scope(&key).started_ms + LONG_STEP_MS < self.now()
+            {
                 self.record(&key, Status::Running);
             }
         }
@@ -158,8 +178,13 @@ impl Replay {
     /// The result of a record that has one.
     pub fn value(&self, key: &str) -> Result<Value, Error> {
         let unreadable = |error| {
-            Error::fatal(format!("the recorded result of the step or wait {key} cannot be read: {error}"))
+            Error::fatal(format!(
+                "the recorded result of the step or wait {key} cannot be read: {error}"
+            ))
         };
-        self.records.get(key).map_or(Ok(Value::Null), Record::value).map_err(unreadable)
+        self.records
+            .get(key)
+            .map_or(Ok(Value::Null), Record::value)
+            .map_err(unreadable)
     }
 }

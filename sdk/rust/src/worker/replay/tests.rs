@@ -18,21 +18,30 @@ mod server;
 const CASES: &str = include_str!("../../../../tests/replay.json");
 
 fn label_of(request: &Value) -> String {
-    match (request["content"].as_str(), request["part"]["type"].as_str()) {
+    match (
+        request["content"].as_str(),
+        request["part"]["type"].as_str(),
+    ) {
         (Some(content), _) => content.to_owned(),
         (None, kind) => format!("<{}>", kind.unwrap_or("records")),
     }
 }
 
 fn keys_of(records: &Value) -> Value {
-    items(records).iter().map(|record| record["key"].clone()).collect()
+    items(records)
+        .iter()
+        .map(|record| record["key"].clone())
+        .collect()
 }
 
 fn enter(replay: &mut Replay, key: &str, options: &Value) -> Result {
     let (parent, name) = key.rsplit_once('#').unwrap().0.rsplit_once('/').unwrap();
     let mut identity = identity_of(options["name"].as_str().unwrap_or(name));
     identity.former_name = options["formerly"].as_str().map(str::to_owned);
-    assert_eq!(replay.enter(parent, identity, options["anchored"] != false)?, key);
+    assert_eq!(
+        replay.enter(parent, identity, options["anchored"] != false)?,
+        key
+    );
     Ok(())
 }
 
@@ -43,7 +52,12 @@ fn commit(replay: &mut Replay, key: &str) {
 
 fn check_stored(server: &Server, expected: &Value) {
     let expected = expected.as_object().unwrap();
-    let stored = || server.records.values().filter(|record| record["key"] != ROOT);
+    let stored = || {
+        server
+            .records
+            .values()
+            .filter(|record| record["key"] != ROOT)
+    };
     assert_eq!(stored().count(), expected.len());
     for record in stored() {
         for (name, value) in expected[text(&record["key"])].as_object().unwrap() {
@@ -91,7 +105,10 @@ fn act(server: &mut Server, replay: &mut Replay, action: &Value) -> Result {
         "add" => replay.outbox.add(first.clone().into()),
         name @ ("fatal" | "diverged") => {
             let error = act(server, replay, second).unwrap_err();
-            assert!(error.is_fatal() && error.to_string().contains(text(first)), "{error}");
+            assert!(
+                error.is_fatal() && error.to_string().contains(text(first)),
+                "{error}"
+            );
             assert_eq!(error.code() == Some("replay_diverged"), name == "diverged");
         }
         _ => check(server, replay, action),
@@ -108,13 +125,20 @@ fn check(server: &mut Server, replay: &mut Replay, action: &Value) {
         "may_leave" => assert_eq!(replay.may_leave(key), *second),
         "marks" => assert_eq!(json!(replay.records.marks), *first),
         "sent" => {
-            let sent: Value = server.drain(&mut replay.outbox).iter().map(label_of).collect();
+            let sent: Value = server
+                .drain(&mut replay.outbox)
+                .iter()
+                .map(label_of)
+                .collect();
             assert_eq!(sent, *first);
         }
         "sent_records" => {
             let requests = server.drain(&mut replay.outbox);
-            let sent: Value =
-                requests.iter().filter_map(|request| request.get("records")).map(keys_of).collect();
+            let sent: Value = requests
+                .iter()
+                .filter_map(|request| request.get("records"))
+                .map(keys_of)
+                .collect();
             assert_eq!(sent, *first);
         }
         "stored" => {
@@ -123,8 +147,11 @@ fn check(server: &mut Server, replay: &mut Replay, action: &Value) {
         }
         "logged" => {
             server.drain(&mut replay.outbox);
-            let lines: Value =
-                server.lines.iter().map(|(line, times)| json!([line["message"], times])).collect();
+            let lines: Value = server
+                .lines
+                .iter()
+                .map(|(line, times)| json!([line["message"], times]))
+                .collect();
             assert_eq!(lines, *first);
         }
         "take" => {
@@ -161,7 +188,11 @@ fn a_long_text_fills_the_outbox_and_leaves_it_in_chunks_that_the_server_takes() 
     let long = "€".repeat(1_100_000);
     outbox.add(json!({ "type": "text", "text": long }).into());
     assert!(outbox.is_full());
-    let chunks: Vec<_> = Server::default().drain(&mut outbox).iter().map(label_of).collect();
+    let chunks: Vec<_> = Server::default()
+        .drain(&mut outbox)
+        .iter()
+        .map(label_of)
+        .collect();
     assert!(chunks.iter().all(|chunk| chunk.len() <= 64 * 1024));
     assert!(chunks.concat() == long);
     assert!(!outbox.is_full());

@@ -16,29 +16,45 @@ const READING: usize = 1;
 
 /// See the module: with two nodes, and with three.
 pub fn fan_out(scale: &Scale) -> Vec<Measured> {
-    [2, 3].into_iter().flat_map(|count| among(scale, count)).collect()
+    [2, 3]
+        .into_iter()
+        .flat_map(|count| among(scale, count))
+        .collect()
 }
 
 fn among(scale: &Scale, count: usize) -> Vec<Measured> {
     let mut nodes = Nodes::start(count, &Carried::Directly, &["stream.ack=memory"]);
     let (client, provider) = (nodes.nodes[0].agent(), nodes.nodes[0].agent());
     // A stream for each node that may own one.
-    let tasks: Vec<String> =
-        (0..count).map(|owner| super::task_of(&nodes, owner, &client, &provider)).collect();
+    let tasks: Vec<String> = (0..count)
+        .map(|owner| super::task_of(&nodes, owner, &client, &provider))
+        .collect();
     let to = nodes.nodes[READING].address();
-    let topics: Vec<String> = tasks.iter().map(|task| format!("task_stream:{task}")).collect();
+    let topics: Vec<String> = tasks
+        .iter()
+        .map(|task| format!("task_stream:{task}"))
+        .collect();
     let mut readers = door::open(to, 0..READERS, |_| Entry::agent(&client.key, &topics[0]));
     for topic in &topics[1..] {
         door::join_also(&mut readers, topic);
     }
     let own_topic = format!("agent:{}", provider.id);
-    let emitters =
-        nodes.nodes.iter().enumerate().map(|(at, node)| {
-            door::join(node.address(), READERS + at, &Entry::agent(&provider.key, &own_topic))
-        });
-    let emitters: Vec<_> = emitters.map(|stream| (stream, Ordered::emitter())).collect();
-    let mut fleet =
-        Fleet::with(readers.into_iter().map(|stream| (stream, Ordered::reader())).chain(emitters));
+    let emitters = nodes.nodes.iter().enumerate().map(|(at, node)| {
+        door::join(
+            node.address(),
+            READERS + at,
+            &Entry::agent(&provider.key, &own_topic),
+        )
+    });
+    let emitters: Vec<_> = emitters
+        .map(|stream| (stream, Ordered::emitter()))
+        .collect();
+    let mut fleet = Fleet::with(
+        readers
+            .into_iter()
+            .map(|stream| (stream, Ordered::reader()))
+            .chain(emitters),
+    );
     fleet.settle(Duration::from_millis(300));
 
     // Where it is emitted, and who owns the stream.
@@ -50,7 +66,12 @@ fn among(scale: &Scale, count: usize) -> Vec<Measured> {
     for window in [1, 16] {
         let rounds = (0..ROUNDS).map(|_| {
             let runs = loads.iter().map(|&(from, owner)| {
-                let load = Load { from, task: &tasks[owner], provider: &provider, window };
+                let load = Load {
+                    from,
+                    task: &tasks[owner],
+                    provider: &provider,
+                    window,
+                };
                 load.run(&nodes, &mut fleet, scale.round())
             });
             runs.collect()
@@ -61,7 +82,10 @@ fn among(scale: &Scale, count: usize) -> Vec<Measured> {
             .iter()
             .map(|&(from, owner)| {
                 let name = crate::nodes::NAMES;
-                format!("{what}: emitted on {}, owned by {}", name[from], name[owner])
+                format!(
+                    "{what}: emitted on {}, owned by {}",
+                    name[from], name[owner]
+                )
             })
             .collect();
         all.extend(rows(&names, rounds));

@@ -25,12 +25,22 @@ struct Stage {
 impl Stage {
     fn new(count: usize) -> Self {
         let mut nodes = Nodes::start(count, &Carried::Directly, &["stream.ack=memory"]);
-        let (client, provider, other) =
-            (nodes.nodes[0].agent(), nodes.nodes[0].agent(), nodes.nodes[0].agent());
+        let (client, provider, other) = (
+            nodes.nodes[0].agent(),
+            nodes.nodes[0].agent(),
+            nodes.nodes[0].agent(),
+        );
         let reader = 1.min(count - 1);
         let chunks = Chunks::new(&nodes, &client, &provider, reader);
         let publications = Publications::new(&nodes, &client, &other, reader, AT_ONCE);
-        Self { nodes, provider, chunks, publications, runs: [Vec::new(), Vec::new()], idle: (0.0, 0.0) }
+        Self {
+            nodes,
+            provider,
+            chunks,
+            publications,
+            runs: [Vec::new(), Vec::new()],
+            idle: (0.0, 0.0),
+        }
     }
 
     fn rest(&mut self, time: Duration) {
@@ -49,7 +59,15 @@ pub fn growth(scale: &Scale) -> Vec<Measured> {
         stage.rest(scale.time / 2);
     }
     for _ in 0..ROUNDS {
-        for Stage { nodes, provider, chunks, publications, runs, .. } in &mut stages {
+        for Stage {
+            nodes,
+            provider,
+            chunks,
+            publications,
+            runs,
+            ..
+        } in &mut stages
+        {
             runs[0].push(chunks.run(nodes, provider, AT_ONCE as u64, scale.round()));
             runs[1].push(publications.run(nodes, scale.round()));
         }
@@ -60,12 +78,21 @@ pub fn growth(scale: &Scale) -> Vec<Measured> {
         for at in [1, 0, 2, 3, 4] {
             // The median by what it cost beside two nodes in the same round.
             let mut order: Vec<usize> = (0..ROUNDS).collect();
-            let ratio = |round: usize| cpu(&stages[at].runs[kind][round]) / cpu(&stages[0].runs[kind][round]);
+            let ratio = |round: usize| {
+                cpu(&stages[at].runs[kind][round]) / cpu(&stages[0].runs[kind][round])
+            };
             order.sort_by(|a, b| ratio(*a).total_cmp(&ratio(*b)));
             let round = order[ROUNDS / 2];
-            let (run, two, idle) =
-                (&stages[at].runs[kind][round], &stages[0].runs[kind][round], stages[at].idle);
-            let of_two = if two.bytes_each > 0.0 { run.bytes_each / two.bytes_each } else { 0.0 };
+            let (run, two, idle) = (
+                &stages[at].runs[kind][round],
+                &stages[0].runs[kind][round],
+                stages[at].idle,
+            );
+            let of_two = if two.bytes_each > 0.0 {
+                run.bytes_each / two.bytes_each
+            } else {
+                0.0
+            };
             rows.push(Measured {
                 name: format!(
                     "{} nodes of which one wants it, {AT_ONCE} {what} at once",

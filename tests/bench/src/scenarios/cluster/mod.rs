@@ -46,12 +46,22 @@ pub struct Run {
 fn run(nodes: &Nodes, each: u64, load: impl FnOnce() -> Sample) -> Run {
     let (cpu, own, bytes) = (nodes.cpu(), own_cpu(), nodes.bytes_between());
     let sample = load();
-    let cpu: Vec<f64> = nodes.cpu().iter().zip(cpu).map(|(now, before)| now - before).collect();
+    let cpu: Vec<f64> = nodes
+        .cpu()
+        .iter()
+        .zip(cpu)
+        .map(|(now, before)| now - before)
+        .collect();
     let (own, bytes) = (own_cpu() - own, nodes.bytes_between() - bytes);
     let deliveries = sample.deliveries;
     let measured = measure(String::new(), sample, cpu.iter().sum(), own);
     let bytes_each = bytes as f64 * each as f64 / deliveries.max(1) as f64;
-    Run { measured, deliveries, bytes_each, cpu }
+    Run {
+        measured,
+        deliveries,
+        bytes_each,
+        cpu,
+    }
 }
 
 impl Run {
@@ -63,7 +73,11 @@ impl Run {
         let mut text = String::new();
         for (name, cpu) in NAMES.iter().zip(&self.cpu) {
             let separator = if text.is_empty() { "" } else { ", " };
-            let _always = write!(text, "{separator}{name} {:.2}", cpu * 1e6 / self.deliveries as f64);
+            let _always = write!(
+                text,
+                "{separator}{name} {:.2}",
+                cpu * 1e6 / self.deliveries as f64
+            );
         }
         text
     }
@@ -98,8 +112,11 @@ fn rows(names: &[String], mut rounds: Vec<Vec<Run>>) -> Vec<Measured> {
         };
         if at > 0 {
             let added = median(rounds.iter().map(|round| p50(&round[at]) - p50(&round[0])));
-            let _always =
-                write!(row.note, "; p50 {added:+.2} ms; {:.0} bytes a message between nodes", run.bytes_each);
+            let _always = write!(
+                row.note,
+                "; p50 {added:+.2} ms; {:.0} bytes a message between nodes",
+                run.bytes_each
+            );
         }
         rows.push(row);
     }

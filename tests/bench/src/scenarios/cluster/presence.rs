@@ -35,7 +35,15 @@ impl Watchers {
         });
         let mut fleet = Fleet::with(watchers);
         for at in 0..agents.len() {
-            fleet.send(at, &Entry { topic: TOPIC, payload: "{}", ..Entry::default() }.join_frame());
+            fleet.send(
+                at,
+                &Entry {
+                    topic: TOPIC,
+                    payload: "{}",
+                    ..Entry::default()
+                }
+                .join_frame(),
+            );
         }
         Self(fleet)
     }
@@ -51,14 +59,22 @@ impl Watchers {
             }
             self.0.take(Duration::from_millis(1), |_, _, _| {});
             let known: Vec<usize> = self.0.counters().map(|roster| roster.known).collect();
-            assert!(since.elapsed() < PATIENCE, "they know of {known:?}, not of {present}");
+            assert!(
+                since.elapsed() < PATIENCE,
+                "they know of {known:?}, not of {present}"
+            );
         }
         took.into_iter().flatten().collect()
     }
 }
 
 fn entry<'a>(agent: &'a Agent, topic: &'a str) -> Entry<'a> {
-    Entry { mount: "/socket", key: &agent.key, topic, payload: r#"{"presence":"none"}"# }
+    Entry {
+        mount: "/socket",
+        key: &agent.key,
+        topic,
+        payload: r#"{"presence":"none"}"#,
+    }
 }
 
 /// Three nodes: agents come to the first, of whom some leave; then the third goes, by its own word, and the first, by none.
@@ -71,20 +87,32 @@ pub fn presence(_: &Scale) -> Vec<Measured> {
     let mut watchers = Watchers::open(&nodes, &watching);
     watchers.until(&[0, 1], 2, Instant::now());
 
-    let streams = door::open(nodes.nodes[0].address(), 0..MEMBERS, |number| entry(&members[number], ""));
+    let streams = door::open(nodes.nodes[0].address(), 0..MEMBERS, |number| {
+        entry(&members[number], "")
+    });
     let mut crowd: Fleet<FrameCounter> = Fleet::of(streams);
     let (begun, cpu, bytes) = (Instant::now(), nodes.cpu(), nodes.bytes_between());
     for (number, member) in members.iter().enumerate() {
-        let due = begun + Duration::from_secs(1) * u32::try_from(number).unwrap() / JOINS_PER_SECOND;
+        let due =
+            begun + Duration::from_secs(1) * u32::try_from(number).unwrap() / JOINS_PER_SECOND;
         while Instant::now() < due {
             watchers.0.take(Duration::from_millis(1), |_, _, _| {});
         }
         crowd.send(number, &entry(member, TOPIC).join_frame());
     }
     let joined = watchers.until(&[0, 1], MEMBERS + 2, Instant::now());
-    let cpu: Vec<f64> = nodes.cpu().iter().zip(cpu).map(|(now, before)| now - before).collect();
+    let cpu: Vec<f64> = nodes
+        .cpu()
+        .iter()
+        .zip(cpu)
+        .map(|(now, before)| now - before)
+        .collect();
     let bytes = nodes.bytes_between() - bytes;
-    let mut there: BTreeSet<&str> = members.iter().chain(&watching).map(|agent| agent.id.as_str()).collect();
+    let mut there: BTreeSet<&str> = members
+        .iter()
+        .chain(&watching)
+        .map(|agent| agent.id.as_str())
+        .collect();
     check(&watchers, &there, &[0, 1]);
 
     for (number, member) in members.iter().enumerate().take(LEAVING) {
@@ -110,7 +138,11 @@ pub fn presence(_: &Scale) -> Vec<Measured> {
     check(&watchers, &alone, &[0]);
 
     let ms = |took: &Duration| took.as_secs_f64() * 1e3;
-    let row = |name: String, note: String| Measured { name, note, ..Measured::default() };
+    let row = |name: String, note: String| Measured {
+        name,
+        note,
+        ..Measured::default()
+    };
     vec![
         row(
             format!("3 nodes, presence: {MEMBERS} agents join on a, {JOINS_PER_SECOND} a second"),
@@ -127,11 +159,19 @@ pub fn presence(_: &Scale) -> Vec<Measured> {
         ),
         row(
             format!("3 nodes, presence: {LEAVING} agents leave a at once"),
-            format!("known on a {:.0} ms, on b {:.0} ms later", ms(&left[0]), ms(&left[1])),
+            format!(
+                "known on a {:.0} ms, on b {:.0} ms later",
+                ms(&left[0]),
+                ms(&left[1])
+            ),
         ),
         row(
             format!("3 nodes, presence: c is told to end, with {FEW} agents"),
-            format!("they are gone on a {:.0} ms, on b {:.0} ms later", ms(&drained[0]), ms(&drained[1])),
+            format!(
+                "they are gone on a {:.0} ms, on b {:.0} ms later",
+                ms(&drained[0]),
+                ms(&drained[1])
+            ),
         ),
         row(
             "3 nodes, presence: a is killed".into(),
@@ -142,7 +182,10 @@ pub fn presence(_: &Scale) -> Vec<Measured> {
 
 fn check(watchers: &Watchers, there: &BTreeSet<&str>, asked: &[usize]) {
     let rosters: Vec<&Roster> = watchers.0.counters().collect();
-    assert!(asked.iter().all(|at| rosters[*at].check(there)), "what a watcher was told was not kept");
+    assert!(
+        asked.iter().all(|at| rosters[*at].check(there)),
+        "what a watcher was told was not kept"
+    );
 }
 
 impl Watchers {
@@ -150,7 +193,10 @@ impl Watchers {
     fn until_gone(&mut self, since: Instant) -> Duration {
         while self.0.counters().any(|roster| roster.known != 1) {
             self.0.take(Duration::from_millis(1), |_, _, _| {});
-            assert!(since.elapsed() < PATIENCE, "agents of a node that was killed are still there");
+            assert!(
+                since.elapsed() < PATIENCE,
+                "agents of a node that was killed are still there"
+            );
         }
         since.elapsed()
     }

@@ -17,13 +17,20 @@ use crate::wire::AnswerCounter;
 const SETTINGS: &[&str] = &["stream.ack=memory"];
 
 pub fn direct(scale: &Scale) -> Vec<Measured> {
-    alone(scale, Nodes::start(2, &Carried::Directly, SETTINGS), "relay")
+    alone(
+        scale,
+        Nodes::start(2, &Carried::Directly, SETTINGS),
+        "relay",
+    )
 }
 
 pub fn by_redis(scale: &Scale) -> Vec<Measured> {
     let without = |why: &str| {
         let name = format!("relay by Redis: not measured, {why}");
-        vec![Measured { name, ..Measured::default() }]
+        vec![Measured {
+            name,
+            ..Measured::default()
+        }]
     };
     if !redis::Server::is_installed() {
         return without("redis-server is not installed");
@@ -36,7 +43,10 @@ pub fn by_redis(scale: &Scale) -> Vec<Measured> {
     let before = cpu();
     let mut rows = alone(scale, nodes, "relay by Redis");
     if let Some(last) = rows.last_mut() {
-        last.note.push_str(&format!("; {:.2} s of CPU of Redis for all rows", cpu() - before));
+        last.note.push_str(&format!(
+            "; {:.2} s of CPU of Redis for all rows",
+            cpu() - before
+        ));
     }
     rows
 }
@@ -45,14 +55,22 @@ fn alone(scale: &Scale, mut nodes: Nodes, what: &str) -> Vec<Measured> {
     let (client, provider) = (nodes.nodes[0].agent(), nodes.nodes[0].agent());
     let mut all = Vec::new();
     for window in [1, 16] {
-        let mut sides: Vec<Chunks> =
-            (0..2).map(|reader| Chunks::new(&nodes, &client, &provider, reader)).collect();
+        let mut sides: Vec<Chunks> = (0..2)
+            .map(|reader| Chunks::new(&nodes, &client, &provider, reader))
+            .collect();
         let rounds = (0..ROUNDS).map(|_| {
-            sides.iter_mut().map(|side| side.run(&nodes, &provider, window, scale.round())).collect()
+            sides
+                .iter_mut()
+                .map(|side| side.run(&nodes, &provider, window, scale.round()))
+                .collect()
         });
         let rounds: Vec<Vec<Run>> = rounds.collect();
-        let name = |where_: &str| format!("{what}, {window} chunks in flight, one reader: {where_}");
-        all.extend(rows(&[name("all on a"), name("emitted on a, read on b")], rounds));
+        let name =
+            |where_: &str| format!("{what}, {window} chunks in flight, one reader: {where_}");
+        all.extend(rows(
+            &[name("all on a"), name("emitted on a, read on b")],
+            rounds,
+        ));
     }
     // Each with a topic of its own.
     let providers = nodes.nodes[0].agents(2);
@@ -61,11 +79,18 @@ fn alone(scale: &Scale, mut nodes: Nodes, what: &str) -> Vec<Measured> {
         .enumerate()
         .map(|(reader, provider)| Publications::new(&nodes, &client, provider, reader, 1))
         .collect();
-    let rounds = (0..ROUNDS)
-        .map(|_| sides.iter_mut().map(|side| side.run(&nodes, scale.round())).collect::<Vec<Run>>());
+    let rounds = (0..ROUNDS).map(|_| {
+        sides
+            .iter_mut()
+            .map(|side| side.run(&nodes, scale.round()))
+            .collect::<Vec<Run>>()
+    });
     let rounds: Vec<Vec<Run>> = rounds.collect();
     let name = |where_: &str| format!("{what}, one publication at a time, one reader: {where_}");
-    all.extend(rows(&[name("all on a"), name("published on a, read on b")], rounds));
+    all.extend(rows(
+        &[name("all on a"), name("published on a, read on b")],
+        rounds,
+    ));
     all
 }
 
@@ -81,8 +106,16 @@ impl Chunks {
         let task = super::task_of(nodes, 0, client, provider);
         let topic = format!("task_stream:{task}");
         let own_topic = format!("agent:{}", provider.id);
-        let reader = door::join(nodes.nodes[reader].address(), 0, &Entry::agent(&client.key, &topic));
-        let emitter = door::join(nodes.nodes[0].address(), 1, &Entry::agent(&provider.key, &own_topic));
+        let reader = door::join(
+            nodes.nodes[reader].address(),
+            0,
+            &Entry::agent(&client.key, &topic),
+        );
+        let emitter = door::join(
+            nodes.nodes[0].address(),
+            1,
+            &Entry::agent(&provider.key, &own_topic),
+        );
         let mut fleet = Fleet::with([(reader, Ordered::reader()), (emitter, Ordered::emitter())]);
         fleet.settle(Duration::from_millis(300));
         Self { task, fleet }
@@ -103,7 +136,10 @@ impl Chunks {
                 },
             );
             // What counts is what the reader gets.
-            Sample { deliveries: sample.deliveries / 2, ..sample }
+            Sample {
+                deliveries: sample.deliveries / 2,
+                ..sample
+            }
         })
     }
 }
@@ -119,7 +155,13 @@ pub struct Publications {
 
 impl Publications {
     /// With the reader on this node, and so many connections that write.
-    pub fn new(nodes: &Nodes, client: &Agent, provider: &Agent, reader: usize, writers: usize) -> Self {
+    pub fn new(
+        nodes: &Nodes,
+        client: &Agent,
+        provider: &Agent,
+        reader: usize,
+        writers: usize,
+    ) -> Self {
         let to = nodes.nodes[0].address();
         let tasks = nodes.nodes[0].tasks(client, std::iter::repeat_n(provider, writers));
         let heads = tasks.iter().map(|task| {
@@ -131,13 +173,26 @@ impl Publications {
         });
         let heads = heads.collect();
         let topic = format!("agent:{}", provider.id);
-        let reader = door::join(nodes.nodes[reader].address(), writers, &Entry::agent(&provider.key, &topic));
+        let reader = door::join(
+            nodes.nodes[reader].address(),
+            writers,
+            &Entry::agent(&provider.key, &topic),
+        );
         let writing = (0..writers)
-            .map(|at| (door::connect(to, at), Brought::Answers(AnswerCounter::default())))
+            .map(|at| {
+                (
+                    door::connect(to, at),
+                    Brought::Answers(AnswerCounter::default()),
+                )
+            })
             .chain([(reader, Brought::Ordered(Ordered::reader()))]);
         let mut fleet = Fleet::with(writing);
         fleet.settle(Duration::from_millis(300));
-        Self { fleet, heads, written: vec![0; writers] }
+        Self {
+            fleet,
+            heads,
+            written: vec![0; writers],
+        }
     }
 
     /// Writes, one message at a time on each connection. Latencies are those of the reader when there is one connection,
@@ -147,7 +202,11 @@ impl Publications {
     }
 
     fn load(&mut self, time: Duration) -> Sample {
-        let Self { fleet, heads, written } = self;
+        let Self {
+            fleet,
+            heads,
+            written,
+        } = self;
         let (reader, begun, mut latencies) = (heads.len(), Instant::now(), Latencies::default());
         let mut sent_at = vec![begun; heads.len()];
         let mut free: Vec<usize> = (0..heads.len()).collect();
@@ -174,8 +233,15 @@ impl Publications {
                     latencies.note(now.duration_since(sent_at[at % sent_at.len()]), messages);
                 }
             });
-            assert!(begun.elapsed() < time * 10, "of {sent} messages {answered} answered, {read} read");
+            assert!(
+                begun.elapsed() < time * 10,
+                "of {sent} messages {answered} answered, {read} read"
+            );
         }
-        Sample { deliveries: read, took: begun.elapsed(), latencies }
+        Sample {
+            deliveries: read,
+            took: begun.elapsed(),
+            latencies,
+        }
     }
 }

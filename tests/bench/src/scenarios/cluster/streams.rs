@@ -24,8 +24,11 @@ const ACROSS: usize = 1;
 pub fn streams(scale: &Scale) -> Vec<Measured> {
     let among = |count| {
         let (nodes, mut streams) = Streams::among(count);
-        let mut round =
-            || [LOCAL, ACROSS].map(|load| run(&nodes, 1, || streams.flood(load, scale.round()))).into();
+        let mut round = || {
+            [LOCAL, ACROSS]
+                .map(|load| run(&nodes, 1, || streams.flood(load, scale.round())))
+                .into()
+        };
         rows(
             &names(&format!("{count} nodes, {STREAMS} streams, durable")),
             (0..ROUNDS).map(|_| round()).collect(),
@@ -39,16 +42,22 @@ pub fn at_equal_load(scale: &Scale) -> Vec<Measured> {
     let (nodes, mut streams) = Streams::among(3);
     // A stream's first chunk also starts its task.
     streams.flood(ACROSS, scale.round() / 2);
-    let most = median((0..3).map(|_| run(&nodes, 1, || streams.flood(LOCAL, scale.round())).per_second()));
+    let most =
+        median((0..3).map(|_| run(&nodes, 1, || streams.flood(LOCAL, scale.round())).per_second()));
     let mut round = || -> Vec<Run> {
-        [LOCAL, ACROSS].map(|load| run(&nodes, 1, || streams.pace(load, most / 2.0, scale.round()))).into()
+        [LOCAL, ACROSS]
+            .map(|load| run(&nodes, 1, || streams.pace(load, most / 2.0, scale.round())))
+            .into()
     };
     let what = format!("3 nodes, {STREAMS} streams, durable, at half of {most:.0} a second");
     rows(&names(&what), (0..ROUNDS).map(|_| round()).collect())
 }
 
 fn names(what: &str) -> [String; 2] {
-    [format!("{what}: all on a"), format!("{what}: emitted on a, read on b, owned by any")]
+    [
+        format!("{what}: all on a"),
+        format!("{what}: emitted on a, read on b, owned by any"),
+    ]
 }
 
 /// The readers of both loads in order, and then the producers.
@@ -66,26 +75,52 @@ impl Streams {
         let mut nodes = Nodes::start(count, &Carried::Directly, &[]);
         let (client, providers) = (nodes.nodes[0].agent(), nodes.nodes[0].agents(PROVIDERS));
         let make = || -> Vec<(usize, String)> {
-            let made = nodes.nodes[0].tasks(&client, (0..STREAMS).map(|n| &providers[n % PROVIDERS]));
-            made.into_iter().enumerate().map(|(n, task)| (n % PROVIDERS, task)).collect()
+            let made =
+                nodes.nodes[0].tasks(&client, (0..STREAMS).map(|n| &providers[n % PROVIDERS]));
+            made.into_iter()
+                .enumerate()
+                .map(|(n, task)| (n % PROVIDERS, task))
+                .collect()
         };
-        let own = std::iter::repeat_with(make).flatten().filter(|(_, task)| nodes.owner(task) == 0);
+        let own = std::iter::repeat_with(make)
+            .flatten()
+            .filter(|(_, task)| nodes.owner(task) == 0);
         let loads = [own.take(STREAMS).collect(), make()];
         let mut connections = Vec::new();
         for (at, tasks) in loads.iter().enumerate() {
-            let topics: Vec<String> = tasks.iter().map(|(_, task)| format!("task_stream:{task}")).collect();
+            let topics: Vec<String> = tasks
+                .iter()
+                .map(|(_, task)| format!("task_stream:{task}"))
+                .collect();
             let to = nodes.nodes[at].address();
-            let readers = door::open(to, 0..STREAMS, |number| Entry::agent(&client.key, &topics[number]));
-            connections.extend(readers.into_iter().map(|stream| (stream, Ordered::reader())));
+            let readers = door::open(to, 0..STREAMS, |number| {
+                Entry::agent(&client.key, &topics[number])
+            });
+            connections.extend(
+                readers
+                    .into_iter()
+                    .map(|stream| (stream, Ordered::reader())),
+            );
         }
         for (number, provider) in providers.iter().enumerate() {
             let topic = format!("agent:{}", provider.id);
-            let stream = door::join(nodes.nodes[0].address(), number, &Entry::agent(&provider.key, &topic));
+            let stream = door::join(
+                nodes.nodes[0].address(),
+                number,
+                &Entry::agent(&provider.key, &topic),
+            );
             connections.push((stream, Ordered::emitter()));
         }
         let mut fleet = Fleet::with(connections);
         fleet.settle(Duration::from_millis(300));
-        (nodes, Self { fleet, providers, loads })
+        (
+            nodes,
+            Self {
+                fleet,
+                providers,
+                loads,
+            },
+        )
     }
 
     /// Keeps [`WINDOW`] chunks under way.
@@ -102,12 +137,16 @@ impl Streams {
                 emit(fleet, providers, tasks, n);
             },
         );
-        Sample { deliveries: sample.deliveries / 2, ..sample }
+        Sample {
+            deliveries: sample.deliveries / 2,
+            ..sample
+        }
     }
 
     /// Emits at a steady rate, whatever has been answered, and then waits for every chunk and acknowledgement.
     fn pace(&mut self, load: usize, per_second: f64, time: Duration) -> Sample {
-        let (begun, first, mut latencies) = (Instant::now(), self.fleet.frames, Latencies::default());
+        let (begun, first, mut latencies) =
+            (Instant::now(), self.fleet.frames, Latencies::default());
         let mut sent_at: Vec<VecDeque<Instant>> = vec![VecDeque::new(); STREAMS];
         let (all, mut sent) = ((time.as_secs_f64() * per_second) as u64, 0);
         while self.fleet.frames - first < 2 * all {
@@ -116,22 +155,39 @@ impl Streams {
                 sent_at[stream].push_back(Instant::now());
                 sent += 1;
             }
-            self.fleet.take(Duration::from_millis(1), |at, frames, now| {
-                if at < FIRST_EMITTER {
-                    let arrived = sent_at[at % STREAMS].drain(..usize::try_from(frames).unwrap());
-                    arrived.for_each(|sent| latencies.note(now.duration_since(sent), 1));
-                }
-            });
-            assert!(begun.elapsed() < time * 10, "chunks or acknowledgements are missing");
+            self.fleet
+                .take(Duration::from_millis(1), |at, frames, now| {
+                    if at < FIRST_EMITTER {
+                        let arrived =
+                            sent_at[at % STREAMS].drain(..usize::try_from(frames).unwrap());
+                        arrived.for_each(|sent| latencies.note(now.duration_since(sent), 1));
+                    }
+                });
+            assert!(
+                begun.elapsed() < time * 10,
+                "chunks or acknowledgements are missing"
+            );
         }
-        Sample { deliveries: all, took: begun.elapsed(), latencies }
+        Sample {
+            deliveries: all,
+            took: begun.elapsed(),
+            latencies,
+        }
     }
 }
 
 /// Sends the `n`th chunk of a load, and returns the index of its stream.
-fn emit(fleet: &mut Fleet<Ordered>, providers: &[Agent], tasks: &[(usize, String)], n: u64) -> usize {
+fn emit(
+    fleet: &mut Fleet<Ordered>,
+    providers: &[Agent],
+    tasks: &[(usize, String)],
+    n: u64,
+) -> usize {
     let stream = usize::try_from(n).unwrap() % tasks.len();
     let (provider, task) = &tasks[stream];
-    fleet.send(FIRST_EMITTER + provider, &chunk_frame(n, &providers[*provider].id, task, CONTENT));
+    fleet.send(
+        FIRST_EMITTER + provider,
+        &chunk_frame(n, &providers[*provider].id, task, CONTENT),
+    );
     stream
 }

@@ -14,7 +14,11 @@ use crate::sql::{Failure, Row, Sql, Value, values};
 use crate::tables::tasks::retries;
 
 /// The inboxes of the tasks that the batch brings an event to, or parks for one. Any other batch costs no statement.
-pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &[Job]) -> Result<HashMap<TaskId, Inbox>, Failure> {
+pub async fn read(
+    sql: &Sql<'_>,
+    batch: &Batch,
+    jobs: &[Job],
+) -> Result<HashMap<TaskId, Inbox>, Failure> {
     let mut inboxes: HashMap<TaskId, Inbox> = HashMap::new();
     let (mut recipients, mut keys) = (Vec::new(), Vec::new());
     for (task, event) in &batch.events {
@@ -31,7 +35,9 @@ pub async fn read(sql: &Sql<'_>, batch: &Batch, jobs: &[Job]) -> Result<HashMap<
     }
     let asked = [Value::ids(recipients.iter().copied()), Value::Ids(keys)];
     let last = "SELECT id, coalesce((SELECT max(number) FROM task_events WHERE task = tasks.id), 0) FROM tasks WHERE id = ANY(?1)";
-    let last: Vec<(TaskId, u32)> = sql.many(last, &asked[..1], |row| Ok((row.take()?, row.take()?))).await?;
+    let last: Vec<(TaskId, u32)> = sql
+        .many(last, &asked[..1], |row| Ok((row.take()?, row.take()?)))
+        .await?;
     for (task, last) in last {
         inboxes.entry(task).or_default().last = last;
     }
@@ -56,16 +62,34 @@ async fn newest_by_name(
     awaited: &AwaitedEvents,
 ) -> Result<Vec<(String, u32)>, Failure> {
     let query = "SELECT name, max(number) FROM task_events WHERE task = ?1 AND name = ANY(?2) AND body IS NOT NULL AND withheld_from IS NULL GROUP BY name";
-    let asked = [task.into(), Value::Texts(awaited.keys().map(String::as_str).collect())];
-    sql.many(query, &asked, |row| Ok((row.take()?, row.take()?))).await
+    let asked = [
+        task.into(),
+        Value::Texts(awaited.keys().map(String::as_str).collect()),
+    ];
+    sql.many(query, &asked, |row| Ok((row.take()?, row.take()?)))
+        .await
 }
 
 pub async fn write(sql: &Sql<'_>, deliveries: &[Delivery], now: Timestamp) -> Result<(), Failure> {
     let mut rows = Vec::new();
-    for Delivery { task, event, arrival, .. } in deliveries {
+    for Delivery {
+        task,
+        event,
+        arrival,
+        ..
+    } in deliveries
+    {
         if let Arrival::New(number) = *arrival {
             let headers = event.headers.as_ref();
-            rows.push(Vec::from(values![*task, number, &event.name, event.key, now, headers, &event.body]));
+            rows.push(Vec::from(values![
+                *task,
+                number,
+                &event.name,
+                event.key,
+                now,
+                headers,
+                &event.body
+            ]));
         }
     }
     let insert = "INSERT INTO task_events (task, number, name, key, at, headers, body) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";

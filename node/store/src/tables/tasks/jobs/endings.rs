@@ -8,18 +8,26 @@ use muster_protocol::tasks::lifecycle::job::Job;
 use crate::sql::{Writes, values};
 
 pub fn write(jobs: &[Job], now: Timestamp, writes: &mut Writes<'_>) {
-    let ended = || jobs.iter().filter(|job| job.has_just_ended()).filter_map(Job::task);
+    let ended = || {
+        jobs.iter()
+            .filter(|job| job.has_just_ended())
+            .filter_map(Job::task)
+    };
     writes.add(
         "UPDATE deal_waits SET due_at = ?2, revision = revision + 1 WHERE task IN (?1)",
         ended().map(|task| Vec::from(values![task.id, now])),
     );
     writes.add(
         "DELETE FROM rule_open_tasks WHERE task IN (?1)",
-        ended().filter(|task| counting_owner(task).is_some()).map(|task| Vec::from(values![task.id])),
+        ended()
+            .filter(|task| counting_owner(task).is_some())
+            .map(|task| Vec::from(values![task.id])),
     );
     writes.add(
         "DELETE FROM handled_messages WHERE task IN (?1)",
-        ended().filter(|task| task.trigger().is_some()).map(|task| Vec::from(values![task.id])),
+        ended()
+            .filter(|task| task.trigger().is_some())
+            .map(|task| Vec::from(values![task.id])),
     );
     writes.add(
         "UPDATE messages SET status = ?2, lost = nullif(?2, 'acknowledged'), reason = ?3, acknowledged_at = ?4 WHERE id IN (?1)",

@@ -23,7 +23,9 @@ const UPDATE: &str = "UPDATE work SET lane = ?2, party = ?3, phase = ?4, availab
 
 /// `None` if an outer join found no entry.
 pub fn read(row: &mut Row<'_>, job: TaskId) -> Result<Option<QueueEntry>, Failure> {
-    let Some(lane) = row.take()? else { return Ok(None) };
+    let Some(lane) = row.take()? else {
+        return Ok(None);
+    };
     Ok(Some(QueueEntry {
         lane,
         position: row.take()?,
@@ -46,7 +48,10 @@ fn updated(job: &Job, position: Option<i64>, due_at: Option<Timestamp>) -> Vec<V
         Some(Hold::Socket(holder)) => Some(holder),
         _ => None,
     };
-    let available_at = job.record().map(|record| record.available_at).unwrap_or_default();
+    let available_at = job
+        .record()
+        .map(|record| record.available_at)
+        .unwrap_or_default();
     let state = Json::of(&job.work);
     let version = job.record().and_then(|record| record.version());
     Vec::from(values![
@@ -65,13 +70,22 @@ fn updated(job: &Job, position: Option<i64>, due_at: Option<Timestamp>) -> Vec<V
 
 fn inserted(job: &Job, position: Option<i64>, owner: [u8; 16]) -> Vec<Value<'_>> {
     let mut row = updated(job, position, job.work.due_at());
-    let message = if let Subject::Message(message) = &job.subject { Some(message) } else { None };
+    let message = if let Subject::Message(message) = &job.subject {
+        Some(message)
+    } else {
+        None
+    };
     row.extend(values![owner, job.priority() as u8, message]);
     row
 }
 
 /// Adds the writes that bring the jobs' entries up to date. `positions` has those of the newly queued.
-pub fn write<'a>(jobs: &'a [Job], positions: &HashMap<TaskId, i64>, now: Timestamp, writes: &mut Writes<'a>) {
+pub fn write<'a>(
+    jobs: &'a [Job],
+    positions: &HashMap<TaskId, i64>,
+    now: Timestamp,
+    writes: &mut Writes<'a>,
+) {
     let mut new = Vec::new();
     let mut changed = Vec::new();
     let mut ended = Vec::new();
@@ -84,7 +98,10 @@ pub fn write<'a>(jobs: &'a [Job], positions: &HashMap<TaskId, i64>, now: Timesta
             (Placement::Stored(entry), _) => {
                 // An earlier time stays, so that a renewal changes no index.
                 let kept = entry.due_at.filter(|at| *at > now);
-                let due_at = job.work.due_at().map(|due_at| kept.map_or(due_at, |at| at.min(due_at)));
+                let due_at = job
+                    .work
+                    .due_at()
+                    .map(|due_at| kept.map_or(due_at, |at| at.min(due_at)));
                 if job.is_entry_stale() || due_at != entry.due_at {
                     changed.push(updated(job, position, due_at));
                 }

@@ -37,7 +37,11 @@ struct TaskRow {
 
 impl TaskRow {
     fn read(row: &mut Row<'_>) -> Result<Self, Failure> {
-        Ok(Self { task: read_task(row)?, input_bytes: row.take()?, last_seq: None })
+        Ok(Self {
+            task: read_task(row)?,
+            input_bytes: row.take()?,
+            last_seq: None,
+        })
     }
 
     fn into_job(self, entry: Option<QueueEntry>) -> Job {
@@ -56,11 +60,22 @@ struct EntryRow {
 }
 
 impl EntryRow {
-    async fn find(sql: &Sql<'_>, condition: &str, values: &[Value<'_>]) -> Result<Vec<Self>, Failure> {
-        let query = format!("SELECT id, message, {} FROM work w WHERE {condition}", entries::COLUMNS);
+    async fn find(
+        sql: &Sql<'_>,
+        condition: &str,
+        values: &[Value<'_>],
+    ) -> Result<Vec<Self>, Failure> {
+        let query = format!(
+            "SELECT id, message, {} FROM work w WHERE {condition}",
+            entries::COLUMNS
+        );
         let read = |row: &mut Row<'_>| {
             let id = row.take()?;
-            Ok(Self { id, message: row.take()?, entry: entries::read(row, id)?.ok_or_else(broken)? })
+            Ok(Self {
+                id,
+                message: row.take()?,
+                entry: entries::read(row, id)?.ok_or_else(broken)?,
+            })
         };
         sql.many(&query, values, read).await
     }
@@ -97,12 +112,19 @@ pub async fn of_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, Failure
         return Ok(Vec::new());
     }
     let mut missing: HashSet<TaskId> = events.iter().map(|(id, _)| *id).collect();
-    let with_input = Value::ids(events.iter().filter(|(_, event)| !event.is_upkeep()).map(|(id, _)| *id));
+    let with_input = Value::ids(
+        events
+            .iter()
+            .filter(|(_, event)| !event.is_upkeep())
+            .map(|(id, _)| *id),
+    );
     let mut values = vec![Value::ids(missing.iter().copied()), with_input];
     let tables = match sql.dialect() {
         Dialect::Sqlite => format!("({}) t LEFT JOIN work w ON w.id = t.id", *TASKS_BY_ID),
         Dialect::Postgres => {
-            values.push(Value::ids(batch.new_turns.iter().map(|turn| turn.conversation.id)));
+            values.push(Value::ids(
+                batch.new_turns.iter().map(|turn| turn.conversation.id),
+            ));
             format!(
                 "({} AND {EARLIER_LOCKS} ORDER BY id FOR NO KEY UPDATE) t
                 LEFT JOIN LATERAL (SELECT * FROM work WHERE work.id = t.id FOR UPDATE) w ON true",
@@ -114,7 +136,13 @@ pub async fn of_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, Failure
     let read = |row: &mut Row<'_>| {
         let task = TaskRow::read(row)?;
         let id = task.task.id;
-        Ok((TaskRow { last_seq: row.take()?, ..task }, entries::read(row, id)?))
+        Ok((
+            TaskRow {
+                last_seq: row.take()?,
+                ..task
+            },
+            entries::read(row, id)?,
+        ))
     };
     let mut jobs = Vec::new();
     let mut without_entry = HashMap::new();
@@ -128,8 +156,16 @@ pub async fn of_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, Failure
     }
     if !missing.is_empty() {
         // Messages have no task, and a statement does not see an entry that was added while it waited for a lock.
-        let rows = EntryRow::find(sql, "id = ANY(?1) ORDER BY id FOR UPDATE", &[Value::ids(missing)]).await?;
-        jobs.extend(rows.into_iter().filter_map(|row| row.into_job(&mut without_entry)));
+        let rows = EntryRow::find(
+            sql,
+            "id = ANY(?1) ORDER BY id FOR UPDATE",
+            &[Value::ids(missing)],
+        )
+        .await?;
+        jobs.extend(
+            rows.into_iter()
+                .filter_map(|row| row.into_job(&mut without_entry)),
+        );
     }
     jobs.extend(without_entry.into_values().map(|row| row.into_job(None)));
     Ok(jobs)
@@ -142,16 +178,31 @@ pub async fn relatives(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, Fail
         "SELECT {}, {INPUT_BYTES} FROM tasks WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE",
         *WITHOUT_INPUT
     );
-    let mut tasks =
-        sql.many(&lock, &ids, TaskRow::read).await?.into_iter().map(|row| (row.task.id, row)).collect();
+    let mut tasks = sql
+        .many(&lock, &ids, TaskRow::read)
+        .await?
+        .into_iter()
+        .map(|row| (row.task.id, row))
+        .collect();
     let rows = EntryRow::find(sql, "id = ANY(?1) ORDER BY id FOR UPDATE", &ids).await?;
-    Ok(rows.into_iter().filter_map(|row| row.into_job(&mut tasks)).collect())
+    Ok(rows
+        .into_iter()
+        .filter_map(|row| row.into_job(&mut tasks))
+        .collect())
 }
 
 /// The rows of a scan, in their order.
-pub async fn front(sql: &Sql<'_>, scan: &Scan, limit: usize) -> Result<Vec<(Place, Option<Job>)>, Failure> {
+pub async fn front(
+    sql: &Sql<'_>,
+    scan: &Scan,
+    limit: usize,
+) -> Result<Vec<(Place, Option<Job>)>, Failure> {
     // A scan that may skip rows leaves the inputs until it is known which tasks are claimed.
-    let columns = if scan.spare > 0 { &WITHOUT_INPUT } else { &BRIEF };
+    let columns = if scan.spare > 0 {
+        &WITHOUT_INPUT
+    } else {
+        &BRIEF
+    };
     rows_from(sql, scan.lane, scan.from, limit, columns).await
 }
 
@@ -174,7 +225,10 @@ async fn rows_from(
     let rows = EntryRow::find(sql, front, &values![lane, from.0, from.1, limit]).await?;
     let mut tasks = tasks_of(sql, &rows, columns).await?;
     let place = |row: &EntryRow| (row.entry.position.unwrap_or(0), *row.id.as_bytes());
-    Ok(rows.into_iter().map(|row| (place(&row), row.into_job(&mut tasks))).collect())
+    Ok(rows
+        .into_iter()
+        .map(|row| (place(&row), row.into_job(&mut tasks)))
+        .collect())
 }
 
 /// The jobs that an agent holds without a socket.
@@ -184,7 +238,10 @@ pub async fn leased(sql: &Sql<'_>, agent: AgentId) -> Result<Vec<Job>, Failure> 
     );
     let rows = EntryRow::find(sql, &leased, &[Value::ids([agent])]).await?;
     let mut tasks = tasks_of(sql, &rows, &WITHOUT_INPUT).await?;
-    Ok(rows.into_iter().filter_map(|row| row.into_job(&mut tasks)).collect())
+    Ok(rows
+        .into_iter()
+        .filter_map(|row| row.into_job(&mut tasks))
+        .collect())
 }
 
 async fn tasks_of(
@@ -198,7 +255,13 @@ async fn tasks_of(
     let lock = format!(
         "SELECT {columns}, {INPUT_BYTES} FROM tasks WHERE id = ANY(?1) FOR NO KEY UPDATE SKIP LOCKED"
     );
-    let tasks = sql.many(&lock, &[Value::ids(rows.iter().map(|row| row.id))], TaskRow::read).await?;
+    let tasks = sql
+        .many(
+            &lock,
+            &[Value::ids(rows.iter().map(|row| row.id))],
+            TaskRow::read,
+        )
+        .await?;
     Ok(tasks.into_iter().map(|row| (row.task.id, row)).collect())
 }
 
@@ -217,7 +280,11 @@ pub fn claimable_direct_of(sql: &Sql<'_>, provider: &str) -> String {
 }
 
 /// The oldest direct tasks that a provider's pool may claim.
-pub async fn claimable_direct(sql: &Sql<'_>, provider: Lane, limit: usize) -> Result<Vec<Job>, Failure> {
+pub async fn claimable_direct(
+    sql: &Sql<'_>,
+    provider: Lane,
+    limit: usize,
+) -> Result<Vec<Job>, Failure> {
     let lock = format!(
         "SELECT {}, {INPUT_BYTES}, (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id LIMIT 1) IS NOT NULL
         FROM {} LIMIT ?2 FOR NO KEY UPDATE SKIP LOCKED",
@@ -226,15 +293,25 @@ pub async fn claimable_direct(sql: &Sql<'_>, provider: Lane, limit: usize) -> Re
     );
     let read = |row: &mut Row<'_>| {
         let job = TaskRow::read(row)?.into_job(None);
-        Ok(Job { is_accepted_handoff: row.take()?, ..job })
+        Ok(Job {
+            is_accepted_handoff: row.take()?,
+            ..job
+        })
     };
     sql.many(&lock, &values![provider, limit], read).await
 }
 
 /// A task that its stream ends or reassigns.
 pub async fn direct(sql: &Sql<'_>, id: TaskId) -> Result<Task, Failure> {
-    sql.one(&format!("SELECT {} FROM tasks WHERE id = ?1 FOR NO KEY UPDATE", *BRIEF), &values![id], read_task)
-        .await
+    sql.one(
+        &format!(
+            "SELECT {} FROM tasks WHERE id = ?1 FOR NO KEY UPDATE",
+            *BRIEF
+        ),
+        &values![id],
+        read_task,
+    )
+    .await
 }
 
 /// Locks the pending tasks among `ids`, and reads them without their inputs.
@@ -244,8 +321,13 @@ pub async fn pending(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, Failur
         *WITHOUT_INPUT
     );
     let read = |row: &mut Row<'_>| {
-        let TaskRow { task, input_bytes, .. } = TaskRow::read(row)?;
-        Ok(Job { input_bytes, ..Job::direct(task) })
+        let TaskRow {
+            task, input_bytes, ..
+        } = TaskRow::read(row)?;
+        Ok(Job {
+            input_bytes,
+            ..Job::direct(task)
+        })
     };
     sql.many(&lock, &[Value::ids(ids)], read).await
 }

@@ -2,7 +2,9 @@
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::usage::paid::{PaidBudgets, Payer, continued_payer, over_budget, possible_payers};
+use muster_protocol::usage::paid::{
+    PaidBudgets, Payer, continued_payer, over_budget, possible_payers,
+};
 
 use super::refusals;
 use crate::sql::{Failure, Row, Sql, Value, values};
@@ -11,8 +13,10 @@ use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 /// Reads the families that these tasks may count against or join.
 async fn read(sql: &Sql<'_>, tasks: &[&Task], lock: &str) -> Result<PaidBudgets, Failure> {
     let mut budgets = PaidBudgets::default();
-    let ids: Vec<TaskId> =
-        tasks.iter().flat_map(|task| possible_payers(task).chain(continued_payer(task))).collect();
+    let ids: Vec<TaskId> = tasks
+        .iter()
+        .flat_map(|task| possible_payers(task).chain(continued_payer(task)))
+        .collect();
     if ids.is_empty() {
         return Ok(budgets);
     }
@@ -20,8 +24,16 @@ async fn read(sql: &Sql<'_>, tasks: &[&Task], lock: &str) -> Result<PaidBudgets,
         "SELECT task, family, owner, amount FROM paid_budgets
          WHERE family = ANY(ARRAY(SELECT family FROM paid_budgets WHERE task = ANY(?1))) ORDER BY family, task {lock}"
     );
-    let decode =
-        |row: &mut Row<'_>| Ok((row.take()?, Payer { family: row.take()?, owner: row.take()? }, row.take()?));
+    let decode = |row: &mut Row<'_>| {
+        Ok((
+            row.take()?,
+            Payer {
+                family: row.take()?,
+                owner: row.take()?,
+            },
+            row.take()?,
+        ))
+    };
     for (task, payer, amount) in sql.many(&query, &[Value::ids(ids)], decode).await? {
         budgets.payers.insert(task, payer);
         budgets.sums.insert(payer.family, amount);
@@ -30,7 +42,11 @@ async fn read(sql: &Sql<'_>, tasks: &[&Task], lock: &str) -> Result<PaidBudgets,
 }
 
 /// Adds a new task, and returns a task whose budget is then exceeded.
-async fn add(sql: &Sql<'_>, budgets: &mut PaidBudgets, task: &Task) -> Result<Option<Task>, Failure> {
+async fn add(
+    sql: &Sql<'_>,
+    budgets: &mut PaidBudgets,
+    task: &Task,
+) -> Result<Option<Task>, Failure> {
     budgets.add(task);
     let (mut payers, mut ancestors) = (Vec::new(), Vec::new());
     for (id, family) in budgets.covering(task) {
@@ -43,13 +59,18 @@ async fn add(sql: &Sql<'_>, budgets: &mut PaidBudgets, task: &Task) -> Result<Op
     }
     if !ancestors.is_empty() {
         let query = format!("SELECT {} FROM tasks WHERE id = ANY(?1)", *WITHOUT_INPUT);
-        payers.extend(sql.many(&query, &[Value::ids(ancestors)], read_task).await?);
+        payers.extend(
+            sql.many(&query, &[Value::ids(ancestors)], read_task)
+                .await?,
+        );
     }
     Ok(budgets.first_exceeded(payers))
 }
 
 pub async fn exceeded_by(sql: &Sql<'_>, task: &Task) -> Result<Option<Task>, Failure> {
-    let Some(payer) = add(sql, &mut read(sql, &[task], "").await?, task).await? else { return Ok(None) };
+    let Some(payer) = add(sql, &mut read(sql, &[task], "").await?, task).await? else {
+        return Ok(None);
+    };
     // The sums must be newer than the payer, or the task would go on waiting for a refund that came between the two reads.
     let mut budgets = read(sql, &[task], "").await?;
     budgets.add(task);
@@ -63,16 +84,31 @@ pub async fn update(sql: &Sql<'_>, created: &[&Task], refunded: &[&Task]) -> Res
     let mut new = Vec::new();
     for task in created {
         if let Some(payer) = add(sql, &mut budgets, task).await? {
-            return Err(refusals::of_price(sql, task, over_budget(task, &payer)).await?.into());
+            return Err(refusals::of_price(sql, task, over_budget(task, &payer))
+                .await?
+                .into());
         }
         new.extend(
-            budgets.payers.get(&task.id).map(|payer| Vec::from(values![task.id, payer.family, payer.owner])),
+            budgets
+                .payers
+                .get(&task.id)
+                .map(|payer| Vec::from(values![task.id, payer.family, payer.owner])),
         );
     }
-    sql.defer_each("INSERT INTO paid_budgets (task, family, owner, amount) VALUES (?1, ?2, ?3, 0)", &new)
-        .await?;
+    sql.defer_each(
+        "INSERT INTO paid_budgets (task, family, owner, amount) VALUES (?1, ?2, ?3, 0)",
+        &new,
+    )
+    .await?;
     // This also reaches the row of a retry that was added while `read` waited for its locks.
-    let sums: Vec<_> =
-        budgets.sums.into_iter().map(|(family, sum)| Vec::from(values![family, sum])).collect();
-    sql.defer_each("UPDATE paid_budgets SET amount = ?2 WHERE family IN (?1) AND amount <> ?2", &sums).await
+    let sums: Vec<_> = budgets
+        .sums
+        .into_iter()
+        .map(|(family, sum)| Vec::from(values![family, sum]))
+        .collect();
+    sql.defer_each(
+        "UPDATE paid_budgets SET amount = ?2 WHERE family IN (?1) AND amount <> ?2",
+        &sums,
+    )
+    .await
 }

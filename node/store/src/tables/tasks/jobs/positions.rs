@@ -18,7 +18,9 @@ use crate::sql::{Failure, Row, Sql, values};
 const OVERTAKEN_MAX: usize = 32;
 
 static BY_KEY: LazyLock<String> = LazyLock::new(|| {
-    BY_KEY_SETTINGS.map(|(name, value)| format!("set_config('{name}', '{value}', true)")).join(", ")
+    BY_KEY_SETTINGS
+        .map(|(name, value)| format!("set_config('{name}', '{value}', true)"))
+        .join(", ")
 });
 
 /// Prepares a transaction that is no batch for [`take`]. A plan that was made for an empty queue would otherwise read all of a
@@ -31,8 +33,13 @@ pub async fn plan_by_key(sql: &Sql<'_>) -> Result<(), Failure> {
 pub async fn lock_party(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
     static LOCK: LazyLock<String> =
         LazyLock::new(|| format!("SELECT pg_advisory_xact_lock(?1), {}", *BY_KEY));
-    sql.lock(&LOCK, &values![i64::from_be_bytes(job.party().first_chunk().copied().unwrap_or_default())])
-        .await
+    sql.lock(
+        &LOCK,
+        &values![i64::from_be_bytes(
+            job.party().first_chunk().copied().unwrap_or_default()
+        )],
+    )
+    .await
 }
 
 /// Gives a position to each job that needs one. No job waits below its lane's floor.
@@ -60,12 +67,18 @@ async fn take_for_party(
     floors: &HashMap<Lane, i64>,
     now: Timestamp,
 ) -> Result<Vec<(TaskId, i64)>, Failure> {
-    let Some(first) = jobs.first() else { return Ok(Vec::new()) };
+    let Some(first) = jobs.first() else {
+        return Ok(Vec::new());
+    };
     let floor = floors.get(&first.entry_lane()).copied().unwrap_or(START.0);
     let mut positions = read(sql, first, floor).await?;
-    let (retried, new): (Vec<&Job>, Vec<&Job>) =
-        jobs.iter().partition(|job| job.work.attempt > 0 || job.goes_first);
-    let mut taken: Vec<_> = retried.iter().map(|job| (job.id, positions.front(now))).collect();
+    let (retried, new): (Vec<&Job>, Vec<&Job>) = jobs
+        .iter()
+        .partition(|job| job.work.attempt > 0 || job.goes_first);
+    let mut taken: Vec<_> = retried
+        .iter()
+        .map(|job| (job.id, positions.front(now)))
+        .collect();
     // Urgent ones first, because only stored jobs can be moved back.
     for priority in [Priority::Urgent, Priority::Normal, Priority::Idle] {
         let mut last = None;
@@ -87,9 +100,13 @@ async fn read(sql: &Sql<'_>, job: &Job, floor: i64) -> Result<Positions, Failure
         (SELECT max(turn) FROM work WHERE party = ?2 AND priority = 1 AND turn >= ?3),
         (SELECT max(turn) FROM work WHERE party = ?2 AND priority = 2 AND turn >= ?3)";
     let read = |row: &mut Row<'_>| {
-        Ok(Positions { lowest: row.take()?, highest: [row.take()?, row.take()?, row.take()?] })
+        Ok(Positions {
+            lowest: row.take()?,
+            highest: [row.take()?, row.take()?, row.take()?],
+        })
     };
-    sql.one(query, &values![job.entry_lane(), job.party(), floor], read).await
+    sql.one(query, &values![job.entry_lane(), job.party(), floor], read)
+        .await
 }
 
 /// Moves the party's less urgent jobs behind `position`.
@@ -106,15 +123,21 @@ async fn overtake(
     let mut ahead = position;
     for priority in positions.overtaken_by(job.priority()) {
         let mut moved = Vec::new();
-        for (id, before) in
-            sql.many(front, &values![job.party(), priority as u8, floor, OVERTAKEN_MAX], read).await?
+        for (id, before) in sql
+            .many(
+                front,
+                &values![job.party(), priority as u8, floor, OVERTAKEN_MAX],
+                read,
+            )
+            .await?
         {
             ahead = positions.move_behind(priority, before, ahead);
             if ahead != before {
                 moved.push(Vec::from(values![id, ahead]));
             }
         }
-        sql.defer_each("UPDATE work SET turn = ?2 WHERE id IN (?1)", &moved).await?;
+        sql.defer_each("UPDATE work SET turn = ?2 WHERE id IN (?1)", &moved)
+            .await?;
     }
     Ok(())
 }

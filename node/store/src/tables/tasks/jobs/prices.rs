@@ -21,20 +21,26 @@ const PRICE_REPORT: [u8; 16] = [0; 16];
 
 /// Runs no statement for tasks without a price, an agreement or a limit on prices.
 pub async fn count(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
-    let created: Vec<&Task> =
-        jobs.iter().filter(|job| job.as_created.is_some()).filter_map(Job::task).collect();
+    let created: Vec<&Task> = jobs
+        .iter()
+        .filter(|job| job.as_created.is_some())
+        .filter_map(Job::task)
+        .collect();
     let ended: Vec<&Task> = jobs
         .iter()
         .filter(|job| job.as_created.is_none() && job.has_just_ended())
         .filter_map(Job::task)
         .collect();
     use_agreements(sql, &created, &ended).await?;
-    let refunded: Vec<&Task> = ended.into_iter().filter(|task| task.is_refunded()).collect();
+    let refunded: Vec<&Task> = ended
+        .into_iter()
+        .filter(|task| task.is_refunded())
+        .collect();
     paid_budgets::update(sql, &created, &refunded).await?;
 
-    let metered = created
-        .iter()
-        .filter(|task| task.payment.is_priced() && !task.is_refunded() && !task.payment.is_unmetered);
+    let metered = created.iter().filter(|task| {
+        task.payment.is_priced() && !task.is_refunded() && !task.payment.is_unmetered
+    });
     let rows: Vec<_> = metered
         .map(|task| {
             Vec::from(values![
@@ -47,8 +53,7 @@ pub async fn count(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
             ])
         })
         .collect();
-    let insert =
-        "INSERT INTO task_usage (task, report, meter, amount, owner, at) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
+    let insert = "INSERT INTO task_usage (task, report, meter, amount, owner, at) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
     sql.defer_each(insert, &rows).await?;
     let (mut unpaid, mut partly_paid) = (Vec::new(), Vec::new());
     for task in refunded {
@@ -57,9 +62,16 @@ pub async fn count(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
             charged => partly_paid.push(Vec::from(values![task.id, PRICE_REPORT, charged])),
         }
     }
-    sql.defer_each("UPDATE task_usage SET amount = ?3 WHERE task IN (?1) AND report = ?2", &partly_paid)
-        .await?;
-    sql.defer_each("DELETE FROM task_usage WHERE task IN (?1) AND report = ?2", &unpaid).await
+    sql.defer_each(
+        "UPDATE task_usage SET amount = ?3 WHERE task IN (?1) AND report = ?2",
+        &partly_paid,
+    )
+    .await?;
+    sql.defer_each(
+        "DELETE FROM task_usage WHERE task IN (?1) AND report = ?2",
+        &unpaid,
+    )
+    .await
 }
 
 async fn use_agreements(sql: &Sql<'_>, created: &[&Task], ended: &[&Task]) -> Result<(), Failure> {
@@ -68,10 +80,22 @@ async fn use_agreements(sql: &Sql<'_>, created: &[&Task], ended: &[&Task]) -> Re
         if let Some(agreement) = task.agreement()
             && sql.execute(insert, &values![agreement]).await? == 0
         {
-            return Err(refusals::of_price(sql, task, ErrorCode::AgreementUsed.into()).await?.into());
+            return Err(
+                refusals::of_price(sql, task, ErrorCode::AgreementUsed.into())
+                    .await?
+                    .into(),
+            );
         }
     }
-    let unpaid = ended.iter().filter(|task| task.status != TaskStatus::Completed);
-    let freed: Vec<_> = unpaid.filter_map(|task| Some(Vec::from(values![task.agreement()?]))).collect();
-    sql.defer_each("DELETE FROM used_agreements WHERE agreement IN (?1)", &freed).await
+    let unpaid = ended
+        .iter()
+        .filter(|task| task.status != TaskStatus::Completed);
+    let freed: Vec<_> = unpaid
+        .filter_map(|task| Some(Vec::from(values![task.agreement()?])))
+        .collect();
+    sql.defer_each(
+        "DELETE FROM used_agreements WHERE agreement IN (?1)",
+        &freed,
+    )
+    .await
 }

@@ -25,12 +25,20 @@ impl Handover {
     /// Returns the number of the last event if the events have moved. A fork gets a snapshot instead.
     pub async fn give_events(&self, sql: &Sql<'_>) -> Result<Option<u32>, Failure> {
         let last = "SELECT max(number) FROM task_events WHERE task = ?1";
-        let Some(last) = sql.one(last, &values![self.holder()], |row| row.take()).await? else {
+        let Some(last) = sql
+            .one(last, &values![self.holder()], |row| row.take())
+            .await?
+        else {
             return Ok(None);
         };
         // An older node looks for a task's events only under that task, and does not know that some are withheld.
         let has_older_nodes = sql.dialect() == Dialect::Postgres
-            && sql.exists(&format!("SELECT 1 WHERE {}", any_node_without(Feature::RetryChains)), &[]).await?;
+            && sql
+                .exists(
+                    &format!("SELECT 1 WHERE {}", any_node_without(Feature::RetryChains)),
+                    &[],
+                )
+                .await?;
         let moves = !self.is_fork && !has_older_nodes;
         let give = if moves {
             "UPDATE task_events SET task = ?2 WHERE task = ?1"
@@ -49,27 +57,45 @@ impl Handover {
 
     async fn withhold_events(&self, sql: &Sql<'_>) -> Result<(), Failure> {
         // What the later retries have repeated does not concern a retry that goes back to `old`.
-        let release =
-            "UPDATE task_events SET withheld_from = NULL WHERE task = ?1 AND withheld_from = ANY(?2)";
-        sql.execute(release, &[self.new.into(), Value::ids(self.later.iter().copied())]).await?;
-        let (mut events, kept) =
-            (event_outlines(sql, self.new).await?, record_outlines(sql, self.new).await?);
-        let mut numbers = redelivery::withheld(&events, &record_outlines(sql, self.old).await?, &kept);
+        let release = "UPDATE task_events SET withheld_from = NULL WHERE task = ?1 AND withheld_from = ANY(?2)";
+        sql.execute(
+            release,
+            &[self.new.into(), Value::ids(self.later.iter().copied())],
+        )
+        .await?;
+        let (mut events, kept) = (
+            event_outlines(sql, self.new).await?,
+            record_outlines(sql, self.new).await?,
+        );
+        let mut numbers =
+            redelivery::withheld(&events, &record_outlines(sql, self.old).await?, &kept);
         if !self.later.is_empty() {
             let known = "SELECT coalesce(max(last_event), 0) FROM retry_links WHERE task = ?1";
             let known: u32 = sql.one(known, &values![self.old], |row| row.take()).await?;
             events.retain(|event| event.number > known);
-            numbers.extend(redelivery::withheld(&events, &record_outlines(sql, self.holder()).await?, &kept));
+            numbers.extend(redelivery::withheld(
+                &events,
+                &record_outlines(sql, self.holder()).await?,
+                &kept,
+            ));
         }
-        let withhold = "UPDATE task_events SET withheld_from = ?1 WHERE task = ?1 AND number = ANY(?2)";
-        sql.execute(withhold, &[self.new.into(), Value::Ints(numbers.into_iter().map(i64::from).collect())])
-            .await
-            .map(drop)
+        let withhold =
+            "UPDATE task_events SET withheld_from = ?1 WHERE task = ?1 AND number = ANY(?2)";
+        sql.execute(
+            withhold,
+            &[
+                self.new.into(),
+                Value::Ints(numbers.into_iter().map(i64::from).collect()),
+            ],
+        )
+        .await
+        .map(drop)
     }
 }
 
 async fn event_outlines(sql: &Sql<'_>, task: TaskId) -> Result<Vec<EventOutline>, Failure> {
-    let query = "SELECT number, name, headers IS NOT NULL, body IS NOT NULL AND withheld_from IS NULL
+    let query =
+        "SELECT number, name, headers IS NOT NULL, body IS NOT NULL AND withheld_from IS NULL
         FROM task_events WHERE task = ?1 ORDER BY number";
     let read = |row: &mut Row<'_>| {
         Ok(EventOutline {
@@ -83,7 +109,8 @@ async fn event_outlines(sql: &Sql<'_>, task: TaskId) -> Result<Vec<EventOutline>
 }
 
 async fn record_outlines(sql: &Sql<'_>, task: TaskId) -> Result<Vec<StepRecord>, Failure> {
-    let query = "SELECT number, kind, status, name, began, end_order, event FROM steps WHERE task = ?1";
+    let query =
+        "SELECT number, kind, status, name, began, end_order, event FROM steps WHERE task = ?1";
     let read = |row: &mut Row<'_>| {
         Ok(StepRecord {
             number: row.take()?,

@@ -31,7 +31,9 @@ const ENDED_CHILDREN: &str =
     OR id IN (SELECT former_child FROM steps WHERE task = ?1 AND former_child IS NOT NULL))";
 
 fn waiting(records: &[StepRecord]) -> impl Iterator<Item = &StepRecord> {
-    records.iter().filter(|record| record.status == StepStatus::Waiting)
+    records
+        .iter()
+        .filter(|record| record.status == StepStatus::Waiting)
 }
 
 async fn awaited_children(
@@ -76,7 +78,9 @@ async fn ended_children(
     task: TaskId,
     records: &[StepRecord],
 ) -> Result<HashMap<TaskId, Json>, Failure> {
-    let Some(asked) = awaited_children(sql, task, records).await? else { return Ok(HashMap::new()) };
+    let Some(asked) = awaited_children(sql, task, records).await? else {
+        return Ok(HashMap::new());
+    };
     let is_small = format!("coalesce(octet_length(output), 0) <= {CHILD_OUTPUT_BYTES_MAX}");
     let query = format!(
         "SELECT id, capability, status, CASE WHEN {is_small} THEN output END, NOT ({is_small}), error, ended_at FROM {ENDED_CHILDREN}"
@@ -116,8 +120,9 @@ struct Answers<'a> {
 
 impl<'a> Answers<'a> {
     async fn of(sql: &Sql<'_>, task: TaskId, records: &'a [StepRecord]) -> Result<Self, Failure> {
-        let mut wanted: HashSet<&str> =
-            waiting(records).filter_map(|record| record.question.as_deref()).collect();
+        let mut wanted: HashSet<&str> = waiting(records)
+            .filter_map(|record| record.question.as_deref())
+            .collect();
         let mut read_from = 0;
         if !wanted.is_empty()
             && let Some(record) = reads::without_input(sql, task).await?.queue
@@ -125,10 +130,20 @@ impl<'a> Answers<'a> {
             wanted.retain(|id| record.waits.is_answered(id));
             read_from = record.waits.parts + 1;
         }
-        Ok(Self { task, wanted, found: HashMap::new(), read_from, lost: None })
+        Ok(Self {
+            task,
+            wanted,
+            found: HashMap::new(),
+            read_from,
+            lost: None,
+        })
     }
 
-    async fn find(&mut self, sql: &Sql<'_>, id: &str) -> Result<Option<(Json, Option<Timestamp>)>, Failure> {
+    async fn find(
+        &mut self,
+        sql: &Sql<'_>,
+        id: &str,
+    ) -> Result<Option<(Json, Option<Timestamp>)>, Failure> {
         #[derive(Deserialize)]
         struct Answer {
             question: String,
@@ -137,7 +152,11 @@ impl<'a> Answers<'a> {
             WHERE task = ?1 AND number < ?2 ORDER BY number DESC LIMIT ?3";
         let read = |row: &mut Row<'_>| {
             let damage = Damage::of("server_parts", row.take()?);
-            Ok((row.take()?, row.take()?, row.cell()?.json_or(SUBSTITUTE, damage).ok_or_else(broken)?))
+            Ok((
+                row.take()?,
+                row.take()?,
+                row.cell()?.json_or(SUBSTITUTE, damage).ok_or_else(broken)?,
+            ))
         };
         while self.wanted.contains(id) && self.read_from > 1 {
             let asked = values![self.task, self.read_from, PARTS_AT_ONCE];
@@ -154,18 +173,29 @@ impl<'a> Answers<'a> {
                 }
             }
         }
-        let lost = || self.lost.clone().filter(|_| self.wanted.contains(id)).map(|part| (part, None));
+        let lost = || {
+            self.lost
+                .clone()
+                .filter(|_| self.wanted.contains(id))
+                .map(|part| (part, None))
+        };
         Ok(self.found.remove(id).or_else(lost))
     }
 }
 
 /// Writes into an ending task's waiting records the answers that its worker has not seen, so that a retry does not ask again.
 pub async fn keep_answers(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
-    let query =
-        "SELECT number, question FROM steps WHERE task = ?1 AND status = 'waiting' AND question IS NOT NULL";
-    let open: Vec<(u32, String)> =
-        sql.many(query, &values![job.id], |row| Ok((row.take()?, row.take()?))).await?;
-    let wanted = open.iter().map(|(_, id)| id.as_str()).filter(|id| job.work.waits.is_answered(id)).collect();
+    let query = "SELECT number, question FROM steps WHERE task = ?1 AND status = 'waiting' AND question IS NOT NULL";
+    let open: Vec<(u32, String)> = sql
+        .many(query, &values![job.id], |row| {
+            Ok((row.take()?, row.take()?))
+        })
+        .await?;
+    let wanted = open
+        .iter()
+        .map(|(_, id)| id.as_str())
+        .filter(|id| job.work.waits.is_answered(id))
+        .collect();
     let mut answers = Answers {
         task: job.id,
         wanted,
@@ -173,13 +203,23 @@ pub async fn keep_answers(sql: &Sql<'_>, job: &Job) -> Result<(), Failure> {
         read_from: job.work.waits.parts + 1,
         lost: None,
     };
-    let has_value =
-        |part: &Json| part.parse::<HashMap<String, Json>>().is_ok_and(|part| part.contains_key("value"));
+    let has_value = |part: &Json| {
+        part.parse::<HashMap<String, Json>>()
+            .is_ok_and(|part| part.contains_key("value"))
+    };
     let complete = "UPDATE steps SET status = 'completed', result = ?3, bytes = bytes + ?4, ended_at = ?5,
         end_order = (SELECT coalesce(max(end_order), 0) + 1 FROM steps WHERE task = ?1) WHERE task = ?1 AND number = ?2";
     for (number, id) in &open {
-        if let Some((part, at)) = answers.find(sql, id).await?.filter(|(part, _)| has_value(part)) {
-            sql.execute(complete, &values![job.id, *number, &part, part.as_bytes().len(), at]).await?;
+        if let Some((part, at)) = answers
+            .find(sql, id)
+            .await?
+            .filter(|(part, _)| has_value(part))
+        {
+            sql.execute(
+                complete,
+                &values![job.id, *number, &part, part.as_bytes().len(), at],
+            )
+            .await?;
         }
     }
     Ok(())
@@ -205,15 +245,23 @@ pub async fn add(
             (StepStatus::Waiting, None, Some(child)) => (children.remove(&child), None),
             _ => (None, None),
         };
-        bytes += outcome.as_ref().map_or(0, |outcome| outcome.as_bytes().len());
+        bytes += outcome
+            .as_ref()
+            .map_or(0, |outcome| outcome.as_bytes().len());
         outcomes.push((outcome, answered_at.flatten()));
     }
-    let records = records.into_iter().zip(outcomes).map(|(record, (outcome, answered_at))| ClaimedRecord {
-        record,
-        outcome,
-        answered_at,
-    });
-    Ok(RecordPage { records: records.collect(), next })
+    let records = records
+        .into_iter()
+        .zip(outcomes)
+        .map(|(record, (outcome, answered_at))| ClaimedRecord {
+            record,
+            outcome,
+            answered_at,
+        });
+    Ok(RecordPage {
+        records: records.collect(),
+        next,
+    })
 }
 
 /// Each record, and how its child has ended if it still waits for one.
@@ -225,10 +273,21 @@ pub async fn of_children(
     let mut ended: HashMap<TaskId, EndedWait> = HashMap::new();
     if let Some(asked) = awaited_children(sql, task, &records).await? {
         let read = |row: &mut Row<'_>| {
-            Ok((row.take()?, EndedWait { status: row.named(TaskStatus::parse)?, at: row.take()? }))
+            Ok((
+                row.take()?,
+                EndedWait {
+                    status: row.named(TaskStatus::parse)?,
+                    at: row.take()?,
+                },
+            ))
         };
         ended.extend(
-            sql.many(&format!("SELECT id, status, ended_at FROM {ENDED_CHILDREN}"), &asked, read).await?,
+            sql.many(
+                &format!("SELECT id, status, ended_at FROM {ENDED_CHILDREN}"),
+                &asked,
+                read,
+            )
+            .await?,
         );
     }
     let with_end = |record: StepRecord| {

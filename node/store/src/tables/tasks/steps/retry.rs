@@ -14,12 +14,21 @@ fn numbers(list: &[u32]) -> Value<'static> {
 }
 
 pub async fn copy(sql: &Sql<'_>, task: TaskId, inheritance: &Inheritance) -> Result<(), Failure> {
-    let Inheritance { from, count, dropped, reopened } = inheritance;
+    let Inheritance {
+        from,
+        count,
+        dropped,
+        reopened,
+    } = inheritance;
     let copy = format!(
         "INSERT INTO steps (task, attempt, {COPIED}) SELECT ?1::uuid, 0, {COPIED} FROM steps WHERE task = ?2 AND number <> ALL(?3)"
     );
     // The task was deleted meanwhile. Going on would run its steps again.
-    if sql.execute(&copy, &[task.into(), (*from).into(), numbers(dropped)]).await? != *count {
+    if sql
+        .execute(&copy, &[task.into(), (*from).into(), numbers(dropped)])
+        .await?
+        != *count
+    {
         return Err(StoreError::NotFound.into());
     }
     // A worker may write any id into a record, so another task's child is not continued.
@@ -29,5 +38,7 @@ pub async fn copy(sql: &Sql<'_>, task: TaskId, inheritance: &Inheritance) -> Res
             ELSE former_child END,
             child = NULL, event = NULL
         WHERE task = ?1 AND number = ANY(?3)";
-    sql.execute(reopen, &[task.into(), (*from).into(), numbers(reopened)]).await.map(drop)
+    sql.execute(reopen, &[task.into(), (*from).into(), numbers(reopened)])
+        .await
+        .map(drop)
 }

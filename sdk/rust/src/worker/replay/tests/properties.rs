@@ -14,7 +14,10 @@ struct Random(u64);
 
 impl Random {
     fn below(&mut self, limit: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as usize % limit
     }
 }
@@ -44,7 +47,11 @@ fn make_body(random: &mut Random, count: &mut u32, depth: u32) -> Vec<Item> {
         for _ in 0..=random.below(3) {
             *count += 1;
             let (name, result) = (["step:a", "step:b"][random.below(2)], *count);
-            steps.push(Step { name, result, body: make_body(random, count, depth + 1) });
+            steps.push(Step {
+                name,
+                result,
+                body: make_body(random, count, depth + 1),
+            });
         }
         body.push(Item::Steps(steps));
     }
@@ -71,15 +78,43 @@ struct Attempt<'a> {
 
 impl Attempt<'_> {
     fn begin<'s>(&mut self, parent: &str, step: &'s Step) -> Branch<'s> {
-        let key = self.replay.enter(parent, identity_of(step.name), true).unwrap();
-        if self.replay.records.get(&key).is_some_and(|record| record.status.is_finished()) {
-            assert_eq!(self.replay.value(&key).unwrap(), step.result, "{key} has another's result");
-            assert!(!self.replay.restore_output(&key).unwrap(), "the stream lacks the output of {key}");
-            return Branch { key, commit: Some(0), ..Branch::default() };
+        let key = self
+            .replay
+            .enter(parent, identity_of(step.name), true)
+            .unwrap();
+        if self
+            .replay
+            .records
+            .get(&key)
+            .is_some_and(|record| record.status.is_finished())
+        {
+            assert_eq!(
+                self.replay.value(&key).unwrap(),
+                step.result,
+                "{key} has another's result"
+            );
+            assert!(
+                !self.replay.restore_output(&key).unwrap(),
+                "the stream lacks the output of {key}"
+            );
+            return Branch {
+                key,
+                commit: Some(0),
+                ..Branch::default()
+            };
         }
-        let is_stored = self.server.records.values().any(|record| record["result"] == step.result);
+        let is_stored = self
+            .server
+            .records
+            .values()
+            .any(|record| record["result"] == step.result);
         assert!(!is_stored, "{key} runs twice");
-        Branch { key, result: step.result, rest: &step.body, ..Branch::default() }
+        Branch {
+            key,
+            result: step.result,
+            rest: &step.body,
+            ..Branch::default()
+        }
     }
 
     /// Does one thing in a branch, and returns whether that has ended.
@@ -87,7 +122,11 @@ impl Attempt<'_> {
         let key = &branch.key;
         if !branch.open.is_empty() {
             let count = branch.open.len();
-            let place = if self.is_interleaved { self.random.below(count) } else { count - 1 };
+            let place = if self.is_interleaved {
+                self.random.below(count)
+            } else {
+                count - 1
+            };
             if self.advance(&mut branch.open[place]) {
                 self.replay.leave(&branch.open.remove(place).key);
             }
@@ -95,9 +134,13 @@ impl Attempt<'_> {
             branch.rest = rest;
             match item {
                 Item::Write(text) => {
-                    self.replay.write(key, json!({ "type": "text", "text": text }).into()).unwrap();
+                    self.replay
+                        .write(key, json!({ "type": "text", "text": text }).into())
+                        .unwrap();
                 }
-                Item::Steps(steps) => branch.open = steps.iter().map(|step| self.begin(key, step)).collect(),
+                Item::Steps(steps) => {
+                    branch.open = steps.iter().map(|step| self.begin(key, step)).collect()
+                }
             }
         } else if let Some(number) = branch.commit {
             return self.replay.outbox.stored_commits >= number && self.replay.may_leave(key);
@@ -108,7 +151,8 @@ impl Attempt<'_> {
                 return true;
             }
             if self.replay.may_commit(key) {
-                self.replay.finish(key, |record| record.complete(json!(branch.result)));
+                self.replay
+                    .finish(key, |record| record.complete(json!(branch.result)));
                 branch.commit = Some(self.replay.commit(key, std::slice::from_ref(key)));
             }
         }
@@ -117,7 +161,10 @@ impl Attempt<'_> {
 
     /// Returns whether the handler has ended.
     fn run(&mut self, body: &[Item], may_be_cut: bool) -> bool {
-        let mut handler = Branch { rest: body, ..Branch::default() };
+        let mut handler = Branch {
+            rest: body,
+            ..Branch::default()
+        };
         for _ in 0..TURNS_MAX {
             if may_be_cut && self.random.below(30) == 0 {
                 return false;
@@ -136,8 +183,12 @@ impl Attempt<'_> {
 fn final_text(body: &[Item], random: &mut Random, cuts: u32, is_interleaved: bool) -> String {
     let mut server = Server::default();
     for number in 0..=cuts {
-        let mut attempt =
-            Attempt { replay: server.claim(), server: &mut server, random: &mut *random, is_interleaved };
+        let mut attempt = Attempt {
+            replay: server.claim(),
+            server: &mut server,
+            random: &mut *random,
+            is_interleaved,
+        };
         if attempt.run(body, number < cuts) {
             break;
         }
@@ -149,7 +200,11 @@ fn final_text(body: &[Item], random: &mut Random, cuts: u32, is_interleaved: boo
 fn check_order(text: &str, body: &[Item], start: usize) -> usize {
     body.iter().fold(start, |start, item| match item {
         Item::Write(own) => start + text[start..].find(own.as_str()).expect(own) + own.len(),
-        Item::Steps(steps) => steps.iter().map(|step| check_order(text, &step.body, start)).max().unwrap(),
+        Item::Steps(steps) => steps
+            .iter()
+            .map(|step| check_order(text, &step.body, start))
+            .max()
+            .unwrap(),
     })
 }
 

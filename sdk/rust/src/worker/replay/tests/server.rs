@@ -38,7 +38,10 @@ impl Server {
     pub fn claim(&mut self) -> Replay {
         self.text.truncate(self.final_bytes);
         self.attempt += 1;
-        let stored = self.records.values().map(|record| serde_json::from_value(record.clone()).unwrap());
+        let stored = self
+            .records
+            .values()
+            .map(|record| serde_json::from_value(record.clone()).unwrap());
         Replay::new(stored.collect(), &self.checkpoint, self.attempt, || 1)
     }
 
@@ -50,7 +53,10 @@ impl Server {
             record["attempt"] = 0.into();
             record.as_object_mut().unwrap().remove("marks");
         }
-        Self { records, ..Self::default() }
+        Self {
+            records,
+            ..Self::default()
+        }
     }
 
     /// Stores and acknowledges the next request, and returns its fields.
@@ -62,10 +68,15 @@ impl Server {
             self.final_bytes = self.text.len();
         }
         for record in items(&request["records"]) {
-            self.records.insert(record["number"].as_u64().unwrap(), record.clone());
+            self.records
+                .insert(record["number"].as_u64().unwrap(), record.clone());
         }
         for line in items(&request["logs"]) {
-            match self.lines.iter().position(|(known, _)| known["id"] == line["id"]) {
+            match self
+                .lines
+                .iter()
+                .position(|(known, _)| known["id"] == line["id"])
+            {
                 Some(place) => self.lines[place].1 += 1,
                 None => self.lines.push((line.clone(), 1)),
             }
