@@ -45,10 +45,8 @@ impl ClusterUsage {
 
     /// Counts a request against its credential's rate.
     pub fn take_request(&self, credential: CredentialId, tenant: Tenant) -> Result<(), Refusal> {
-        let (limit, now_ms) = (
-            tenant.requests(&self.context.limits),
-            self.context.environment.monotonic_ms(),
-        );
+        let limit = tenant.requests(&self.context.limits);
+        let now_ms = self.context.environment.monotonic_ms();
         self.requests
             .take_at(credential, limit.value, now_ms)
             .map_err(|wait_ms| limit.exceeded(wait_ms))

@@ -56,7 +56,8 @@ impl Context {
         metrics: Metrics,
         shards: usize,
     ) -> Arc<Self> {
-        let (limits, metrics) = (Arc::new(limits), Arc::new(metrics));
+        let limits = Arc::new(limits);
+        let metrics = Arc::new(metrics);
         let pubsub = Arc::new(PubSub::new(shards, cluster.clone(), metrics.clone()));
         Arc::new(Self {
             journals: JournalClearing::start(store.clone(), &environment, &metrics),
@@ -82,10 +83,8 @@ impl Context {
         writes: &StepWrites,
     ) -> Result<(), Refusal> {
         self.upgrades.require(Feature::StepRecords).await?;
-        let (limit, more) = (
-            limit!(self.limits, step_bytes_per_task_max),
-            writes.record_bytes() as u64,
-        );
+        let limit = limit!(self.limits, step_bytes_per_task_max);
+        let more = writes.record_bytes() as u64;
         if more == 0 {
             return Ok(());
         }

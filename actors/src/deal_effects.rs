@@ -45,10 +45,8 @@ impl DealEffects {
             now: after.updated_at,
             ..DealWrites::default()
         };
-        let (deal, opener) = (
-            Deal::Negotiation(after.id),
-            after.party(after.opened_by).agent,
-        );
+        let deal = Deal::Negotiation(after.id);
+        let opener = after.party(after.opened_by).agent;
         let Some(offer) = after
             .offers
             .last()
@@ -92,7 +90,8 @@ impl DealEffects {
 
     /// A new vote goes to the members' handlers, and a closed one wakes its task.
     pub(crate) async fn of_team(&self, before: &Team, change: &Change) -> StoreResult<DealWrites> {
-        let (team, now) = (&change.team, self.context.environment.now());
+        let team = &change.team;
+        let now = self.context.environment.now();
         let news = change
             .awaited_results
             .iter()
@@ -109,7 +108,9 @@ impl DealEffects {
         else {
             return Ok(writes);
         };
-        let (deal, agent, ends_at) = (Deal::Vote(team.id, vote.id), vote.opened_by, vote.closes_at);
+        let deal = Deal::Vote(team.id, vote.id);
+        let agent = vote.opened_by;
+        let ends_at = vote.closes_at;
         writes.wait = vote.waiting_task.map(|task| DealWait {
             deal,
             task,

@@ -60,7 +60,8 @@ impl DealWaits {
 
     async fn serve(&self, due: &DueDealWait) -> Result<(), Refusal> {
         let now = self.context.environment.now();
-        let (store, DealWait { deal, ends_at, .. }) = (&self.context.store, due.wait);
+        let store = &self.context.store;
+        let DealWait { deal, ends_at, .. } = due.wait;
         let served = async {
             if due.result.is_none() && (due.has_task_ended || ends_at <= now) {
                 self.end_deal(due.wait).await?;

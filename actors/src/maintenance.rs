@@ -72,7 +72,8 @@ impl Maintenance {
     /// Deletes expired rows in batches, until none is left or `stop` is cancelled. A table that fails is logged, and
     /// does not keep the others from being purged.
     pub async fn purge(&self, stop: &CancellationToken) {
-        let (store, now) = (&self.context.store, self.context.environment.now());
+        let store = &self.context.store;
+        let now = self.context.environment.now();
         let before = |kept_ms: i64| now.plus_ms(-kept_ms);
         let stream_retention_ms = i64::try_from(self.stream_retention_ms).unwrap_or(i64::MAX);
         let streams = async {

@@ -250,7 +250,9 @@ impl PubSub {
     pub fn publish_elsewhere(&self, topic: &str, event: &'static str, payload: &Json) -> usize {
         let nodes = self.recipients(topic);
         if !nodes.is_empty() {
-            let (topic, event, payload) = (topic.into(), event.into(), payload.clone());
+            let topic = topic.into();
+            let event = event.into();
+            let payload = payload.clone();
             let dropped = self.cluster.send_each(
                 &nodes,
                 Message::Publish {

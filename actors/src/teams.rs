@@ -74,7 +74,8 @@ impl Rules for TeamRules {
     }
 
     async fn save(&self, before: &Team, change: &Change) -> StoreResult<Team> {
-        let (team, entries) = (change.team.clone(), change.entries.clone());
+        let team = change.team.clone();
+        let entries = change.entries.clone();
         let limits = &self.context.limits;
         let writes = self.effects.of_team(before, change).await?;
         self.context
@@ -146,10 +147,8 @@ struct EntryReply {
 
 impl Teams {
     pub fn new(context: &Arc<Context>, effects: Arc<DealEffects>) -> Self {
-        let (live_max, buckets) = (
-            limit!(context.limits, sessions_live_max),
-            Buckets::new(context.limits.team_actions_per_agent),
-        );
+        let live_max = limit!(context.limits, sessions_live_max);
+        let buckets = Buckets::new(context.limits.team_actions_per_agent);
         let rules = TeamRules {
             context: context.clone(),
             effects,
@@ -478,7 +477,8 @@ impl Teams {
         }
         let told = Json::of(&told);
         if let Some(paid) = posted.entry.paid() {
-            let (agent, amount) = (paid.to, paid.earned());
+            let agent = paid.to;
+            let amount = paid.earned();
             analytics.record(Event::Earned {
                 agent,
                 capability: CAPABILITY,

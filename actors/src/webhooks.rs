@@ -133,7 +133,8 @@ impl Webhooks {
                 secret
             }
             Some(_) => {
-                let (least, most) = (SECRET_CHARS.start(), SECRET_CHARS.end());
+                let least = SECRET_CHARS.start();
+                let most = SECRET_CHARS.end();
                 return Err(misfit(
                     "secret",
                     format!("must have {least} to {most} characters, and must not contain U+0000"),
@@ -250,10 +251,8 @@ impl Webhooks {
             delivery,
             lease,
         } = claim;
-        let (at, begin_ms) = (
-            self.context.environment.now(),
-            self.context.environment.monotonic_ms(),
-        );
+        let at = self.context.environment.now();
+        let begin_ms = self.context.environment.monotonic_ms();
         // Any node may revoke the webhook's credential while this one connects. Nothing is sent in that case.
         let has_ended = AtomicBool::new(false);
         let wanted = Box::pin(async {

@@ -76,7 +76,8 @@ impl App {
         registry: Registry,
         websockets: Loops,
     ) -> Result<Arc<Self>, ConfigError> {
-        let (core, handlers) = (actors.core.clone(), TaskTracker::new());
+        let core = actors.core.clone();
+        let handlers = TaskTracker::new();
         let networks = |list: &[String]| Networks::parse(list).map_err(ConfigError);
         let exempt = networks(&config.limits.ip_limit_exempt)?;
         Ok(Arc::new(Self {
@@ -123,7 +124,8 @@ impl App {
     /// Refunds the rate token of a connection that failed authentication, so that clients retrying with an old key do
     /// not starve others behind the same address. Refunds have their own rate limit.
     pub fn refund_connection(&self, from: IpAddr) {
-        let (key, now_ms) = (limit_key(from), self.core.environment.monotonic_ms());
+        let key = limit_key(from);
+        let now_ms = self.core.environment.monotonic_ms();
         if self.excuse_buckets.take(key, now_ms).is_ok() {
             self.connect_buckets.give_back(&key);
         }

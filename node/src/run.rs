@@ -83,7 +83,8 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         format!("cannot listen on {listen}: {error}; choose another address with --listen")
     })?;
     let address = socket.local_addr()?;
-    let (stop, connections) = (CancellationToken::new(), TaskTracker::new());
+    let stop = CancellationToken::new();
+    let connections = TaskTracker::new();
     // A migration may take long, so answer probes meanwhile. Otherwise a supervisor would end the process.
     let door = StartupListener::new(
         Listener::new(socket)?,
@@ -198,7 +199,8 @@ async fn open_store(config: &Config) -> Result<(Arc<dyn Store>, Arc<dyn FigureSt
     if config.drills.next_release {
         muster_store::act_as_next_release();
     }
-    let (store, limits) = (&config.store, &config.limits);
+    let store = &config.store;
+    let limits = &config.limits;
     let opened = match store.postgres() {
         Some(settings) => SqlStore::postgres_with(&settings, limits).await?,
         None => SqlStore::embedded_with(&store.data_dir, limits, store.allow_readable_files)?,

@@ -193,10 +193,8 @@ async fn revenue_is_summed_over_a_users_agents_and_over_all() {
         suspended_at: None,
     };
     world.store.create_user(user.clone()).await.unwrap();
-    let (one, two) = (
-        agent(&world.store, 1, Some(user.id)).await,
-        agent(&world.store, 2, Some(user.id)).await,
-    );
+    let one = agent(&world.store, 1, Some(user.id)).await;
+    let two = agent(&world.store, 2, Some(user.id)).await;
     let other = agent(&world.store, 3, None).await;
     for event in [
         earned(one, "code", "1.5"),

@@ -12,7 +12,8 @@ fn a_link_that_is_cut_in_one_direction_goes_down_at_both_ends_and_comes_back() {
     let start = |name: &str, peers: &[&str]| {
         links.start(name, &space.prefix(), &links.settings(name, peers))
     };
-    let (mut a, mut b) = (start("a", &["b"]), start("b", &[]));
+    let mut a = start("a", &["b"]);
+    let mut b = start("b", &[]);
     both_up(&mut a, &mut b);
     // What a says to b, and not what b says to a.
     links.shut(&space, "a", "b", true);

@@ -120,7 +120,8 @@ fn a_node_that_was_killed_is_back_as_another_process_before_its_silence_counts()
 #[test]
 fn peers_see_that_a_node_drains_and_that_it_has_left() {
     let links = Links::new();
-    let (mut a, mut b) = (links.node("a", &["b"]), links.node("b", &[]));
+    let mut a = links.node("a", &["b"]);
+    let mut b = links.node("b", &[]);
     both_up(&mut a, &mut b);
     b.tell("drain");
     until("a sees that b drains", || {
@@ -137,7 +138,8 @@ fn peers_see_that_a_node_drains_and_that_it_has_left() {
 #[test]
 fn a_node_delivers_its_last_messages_before_it_leaves() {
     let links = Links::new();
-    let (mut a, mut b) = (links.node("a", &["b"]), links.node("b", &[]));
+    let mut a = links.node("a", &["b"]);
+    let mut b = links.node("b", &[]);
     both_up(&mut a, &mut b);
     b.tell("send a 0 200 20000\nclose");
     assert_eq!(a.messages(200), (0..200).collect::<Vec<_>>());
@@ -270,7 +272,8 @@ fn of_two_processes_with_one_name_the_older_is_kept_out() {
 #[test]
 fn with_certificates_nobody_else_gets_in_on_any_port() {
     let links = Links::new();
-    let (ours, theirs) = (links.folder().join("ours"), links.folder().join("theirs"));
+    let ours = links.folder().join("ours");
+    let theirs = links.folder().join("theirs");
     links.certificates(&ours, &["a", "b"]);
     links.certificates(&theirs, &["c"]);
     let secured = |name: &str, peers: &[&str], folder: &std::path::Path, certificate: &str| {

@@ -131,10 +131,12 @@ fn metric(node: &mut LinkNode, name: &str) -> u64 {
 
 #[test]
 fn traffic_goes_over_redis_while_the_direct_link_is_cut_and_back_again() {
-    let (redis, links) = (Server::start(), Links::new());
+    let redis = Server::start();
+    let links = Links::new();
     let (mut a, mut b, gate) = pair(&links, &redis.url());
     both_up(&mut a, &mut b);
-    let (mut forth, mut back) = (Numbers::default(), Numbers::default());
+    let mut forth = Numbers::default();
+    let mut back = Numbers::default();
     for way in [Way::Closed, Way::Silent, Way::SilentForth, Way::Closed] {
         gate.set(Way::Open);
         for (node, peer) in [(&mut a, "b"), (&mut b, "a")] {
@@ -159,7 +161,8 @@ fn traffic_goes_over_redis_while_the_direct_link_is_cut_and_back_again() {
 
 #[test]
 fn nobody_notices_that_redis_is_gone_while_direct_links_stand() {
-    let (mut redis, links) = (Server::start(), Links::new());
+    let mut redis = Server::start();
+    let links = Links::new();
     let (mut a, mut b, gate) = pair(&links, &redis.url());
     both_up(&mut a, &mut b);
     wait_for_transport(&mut a, "b", "direct");
@@ -205,7 +208,8 @@ fn nobody_notices_that_redis_is_gone_while_direct_links_stand() {
 
 #[test]
 fn three_nodes_find_each_other_by_redis_alone() {
-    let (redis, links) = (Server::start(), Links::new());
+    let redis = Server::start();
+    let links = Links::new();
     let mut nodes = ["a", "b", "c"].map(|name| only_redis(&links, name, &redis.url()));
     for (at, name) in ["a", "b", "c"].into_iter().enumerate() {
         for other in ["a", "b", "c"].into_iter().filter(|other| *other != name) {
@@ -215,7 +219,8 @@ fn three_nodes_find_each_other_by_redis_alone() {
         assert_eq!(nodes[at].connections_of(&[redis.port]), 1);
     }
     let [mut a, mut b, mut c] = nodes;
-    let (mut to_b, mut to_c) = (Numbers::default(), Numbers::default());
+    let mut to_b = Numbers::default();
+    let mut to_c = Numbers::default();
     to_b.send(&mut a, "b", 2_000);
     to_c.send(&mut a, "c", 2_000);
     to_b.check(&mut b);
@@ -244,7 +249,8 @@ fn three_nodes_find_each_other_by_redis_alone() {
 
 #[test]
 fn a_node_that_is_killed_is_gone_before_one_that_is_only_silent() {
-    let (redis, links) = (Server::start(), Links::new());
+    let redis = Server::start();
+    let links = Links::new();
     let [mut a, mut b, mut c] = ["a", "b", "c"].map(|name| only_redis(&links, name, &redis.url()));
     both_up(&mut a, &mut b);
     a.wait_for("up", "c");
@@ -287,7 +293,8 @@ fn redis_cluster() -> [Server; 2] {
 #[test]
 fn a_node_that_is_silent_for_a_moment_is_not_gone_because_one_server_of_a_cluster_does_not_count_it()
  {
-    let (servers, links) = (redis_cluster(), Links::new());
+    let servers = redis_cluster();
+    let links = Links::new();
     let mut a = only_redis(&links, "a", &servers[0].url());
     let b = only_redis(&links, "b", &servers[1].url());
     a.wait_for("up", "b");
@@ -302,11 +309,10 @@ fn a_node_that_is_silent_for_a_moment_is_not_gone_because_one_server_of_a_cluste
 
 #[test]
 fn what_redis_loses_is_sent_again() {
-    let (mut redis, links) = (Server::start(), Links::new());
-    let (mut a, mut b) = (
-        only_redis(&links, "a", &redis.url()),
-        only_redis(&links, "b", &redis.url()),
-    );
+    let mut redis = Server::start();
+    let links = Links::new();
+    let mut a = only_redis(&links, "a", &redis.url());
+    let mut b = only_redis(&links, "b", &redis.url());
     both_up(&mut a, &mut b);
     let mut forth = Numbers::default();
     for _ in 0..4 {
@@ -331,12 +337,11 @@ fn what_redis_loses_is_sent_again() {
 
 #[test]
 fn repeated_forged_and_malformed_envelopes_are_refused_and_counted() {
-    let (redis, links) = (Server::start(), Links::new());
+    let redis = Server::start();
+    let links = Links::new();
     let mut listener = redis.listen("muster:muster");
-    let (mut a, mut b) = (
-        only_redis(&links, "a", &redis.url()),
-        only_redis(&links, "b", &redis.url()),
-    );
+    let mut a = only_redis(&links, "a", &redis.url());
+    let mut b = only_redis(&links, "b", &redis.url());
     both_up(&mut a, &mut b);
     let mut forth = Numbers::default();
     // Large, so that the envelope picked below exists however they are split.
@@ -392,7 +397,8 @@ fn repeated_forged_and_malformed_envelopes_are_refused_and_counted() {
 fn a_publication_larger_than_any_message_is_not_read_and_the_node_reconnects() {
     // Redis itself lets go of nobody for what waits.
     let lenient = ["--client-output-buffer-limit", "pubsub 0 0 0"];
-    let (redis, links) = (Server::start_with(&lenient), Links::new());
+    let redis = Server::start_with(&lenient);
+    let links = Links::new();
     let settings = [
         "cluster.transport=redis",
         "limits.cluster_message_bytes_max=1048576",
@@ -417,7 +423,8 @@ fn a_publication_larger_than_any_message_is_not_read_and_the_node_reconnects() {
 
 #[test]
 fn a_node_of_another_secret_or_cluster_is_not_heard() {
-    let (redis, links) = (Server::start(), Links::new());
+    let redis = Server::start();
+    let links = Links::new();
     let mut a = only_redis(&links, "a", &redis.url());
     let url = format!("cluster.redis_url={}", redis.url());
     let settings = |name: &str, more: &str| {
@@ -457,11 +464,10 @@ fn a_node_of_another_secret_or_cluster_is_not_heard() {
 
 #[test]
 fn memory_is_bounded_while_redis_takes_nothing() {
-    let (redis, links) = (Server::start(), Links::new());
-    let (mut a, mut b) = (
-        only_redis(&links, "a", &redis.url()),
-        only_redis(&links, "b", &redis.url()),
-    );
+    let redis = Server::start();
+    let links = Links::new();
+    let mut a = only_redis(&links, "a", &redis.url());
+    let mut b = only_redis(&links, "b", &redis.url());
     both_up(&mut a, &mut b);
     redis.signal("STOP");
     let before = a.peak_memory();
@@ -484,12 +490,11 @@ fn memory_is_bounded_while_redis_takes_nothing() {
 
 #[test]
 fn a_password_is_needed_used_and_never_shown() {
-    let (redis, links) = (
-        Server::start_with(&["--requirepass", "hush-hush"]),
-        Links::new(),
-    );
+    let redis = Server::start_with(&["--requirepass", "hush-hush"]);
+    let links = Links::new();
     let url = format!("redis://:hush-hush@127.0.0.1:{}", redis.port);
-    let (mut a, mut b) = (only_redis(&links, "a", &url), only_redis(&links, "b", &url));
+    let mut a = only_redis(&links, "a", &url);
+    let mut b = only_redis(&links, "b", &url);
     both_up(&mut a, &mut b);
     let wrong = format!("redis://:hush-hash@127.0.0.1:{}", redis.port);
     let mut c = only_redis(&links, "c", &wrong);
@@ -547,7 +552,8 @@ fn redis_is_reached_by_tls_only_with_a_trusted_certificate() {
     certificate("redis");
     certificate("other");
     let port = muster_tests::free_port().to_string();
-    let (pem, key) = (file("redis.pem"), file("redis.key"));
+    let pem = file("redis.pem");
+    let key = file("redis.key");
     let tls = [
         "--tls-port",
         &port,
@@ -558,7 +564,8 @@ fn redis_is_reached_by_tls_only_with_a_trusted_certificate() {
         "--tls-auth-clients",
         "no",
     ];
-    let (_redis, links) = (Server::start_with(&tls), Links::new());
+    let _redis = Server::start_with(&tls);
+    let links = Links::new();
     let url = format!("rediss://localhost:{port}");
     let node = |name: &str, ca: &str| {
         let settings = [
@@ -567,11 +574,9 @@ fn redis_is_reached_by_tls_only_with_a_trusted_certificate() {
         ];
         start(&links, name, &url, &settings)
     };
-    let (mut a, mut b, mut c) = (
-        node("a", "redis.pem"),
-        node("b", "redis.pem"),
-        node("c", "other.pem"),
-    );
+    let mut a = node("a", "redis.pem");
+    let mut b = node("b", "redis.pem");
+    let mut c = node("c", "other.pem");
     both_up(&mut a, &mut b);
     let mut forth = Numbers::default();
     forth.send(&mut a, "b", 500);

@@ -96,7 +96,8 @@ async fn an_announced_length_reserves_no_memory() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unfinished_message_costs_at_most_twice_its_bytes() {
     let count = sized(16, 40);
-    let (most, fragments) = (1 << 20, limits().message_fragments_max);
+    let most = 1 << 20;
+    let fragments = limits().message_fragments_max;
     let siege = Siege::lay(
         "messages without an end",
         &[&format!("limits.message_bytes_max={most}")],

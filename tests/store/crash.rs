@@ -93,7 +93,8 @@ async fn survive_kills(rounds: u64, settings: &[&str]) -> u64 {
             );
             running.push(tokio::spawn(produce));
         }
-        let (begun, before) = (Instant::now(), acknowledged.load(Ordering::Relaxed));
+        let begun = Instant::now();
+        let before = acknowledged.load(Ordering::Relaxed);
         while acknowledged.load(Ordering::Relaxed) - before < ACKNOWLEDGED_MIN {
             assert!(begun.elapsed() < PATIENCE, "round {round}: this is no load");
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -172,7 +173,8 @@ fn emit(
     let chunk = json!({ "task_id": task, "content": number.to_string(), "idempotency_key": format!("n{number}") });
     // Queued here, in order; only the answer is waited for elsewhere.
     let answer = channel.push("task.stream_chunk", &chunk);
-    let (books, acknowledged) = (books.clone(), acknowledged.clone());
+    let books = books.clone();
+    let acknowledged = acknowledged.clone();
     tokio::spawn(async move {
         let Ok(response) = answer.await else { return };
         let seq = response["seq"].as_u64().unwrap();

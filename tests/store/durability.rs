@@ -28,7 +28,8 @@ async fn the_answer_is_written_after_the_log_is_synced() {
         trace.to_str().unwrap(),
     ];
     let mut node = Node::start_under(&wrapper, &folder.path().join("data"), &[]).await;
-    let (client, provider) = (node.agent("client").await, node.agent("provider").await);
+    let client = node.agent("client").await;
+    let provider = node.agent("provider").await;
     let task = client.task_for(&provider).await;
     let chunk = json!({ "content": "the marked chunk" });
     let path = format!("/api/v1/tasks/{task}/chunk");

@@ -62,7 +62,8 @@ fn paths_named(module: &Path, text: &str) -> Vec<Path> {
         .lines()
         .filter(|line| !line.trim_start().starts_with("//"))
         .collect();
-    let (mut paths, mut rest) = (Vec::new(), code.as_str());
+    let mut paths = Vec::new();
+    let mut rest = code.as_str();
     while let Some(at) = ["crate::", "super::", "self::"]
         .iter()
         .filter_map(|start| rest.find(start))
@@ -124,7 +125,8 @@ fn cycles(
         .filter(|(from, to)| is_checked(from) && is_checked(to))
         .collect();
     let reaches = |start: &Path, goal: &Path| {
-        let (mut seen, mut pending) = (BTreeSet::new(), vec![start]);
+        let mut seen = BTreeSet::new();
+        let mut pending = vec![start];
         while let Some(module) = pending.pop() {
             let next = edges
                 .iter()

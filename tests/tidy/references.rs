@@ -67,7 +67,8 @@ fn words_that(is_wrong: impl Fn(&str) -> bool) -> Vec<String> {
 
 #[test]
 fn every_file_that_is_cited_exists() {
-    let (root, known) = (root(), files(&["."], &[".md", ".rs"]));
+    let root = root();
+    let known = files(&["."], &[".md", ".rs"]);
     let is_missing = |word: &str| {
         if word.contains(['*', '{', '$'])
             || word.starts_with('/')

@@ -55,7 +55,8 @@ impl Admin {
         } else {
             self.pools(None).await?
         };
-        let (alerts, now_ms) = (&self.core.alerts, self.core.environment.monotonic_ms());
+        let alerts = &self.core.alerts;
+        let now_ms = self.core.environment.monotonic_ms();
         let unserved = loads
             .iter()
             .filter(|row| row.has_no_worker(&pools))

@@ -182,7 +182,8 @@ impl Admin {
     fn alerts(&self, filter: &Filter, visible: &Visible) -> Vec<(Key, LiveRow)> {
         let mut rows = Vec::new();
         for ((subject, kind), severity) in self.core.alerts.active() {
-            let (agent, queue) = (subject.agent(), subject.queue());
+            let agent = subject.agent();
+            let queue = subject.queue();
             let row = AlertRow {
                 r#type: kind.as_str().into(),
                 severity: severity.as_str().into(),
@@ -208,7 +209,8 @@ impl Admin {
     }
 
     fn node(&self, filter: &Filter) -> Option<(Key, LiveRow)> {
-        let (core, name) = (&self.core, self.core.cluster.me().name.as_str());
+        let core = &self.core;
+        let name = self.core.cluster.me().name.as_str();
         (filter.user.is_none() && filter.matches([name])).then(|| {
             let row = NodeRow {
                 name: name.into(),

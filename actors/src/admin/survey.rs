@@ -107,10 +107,8 @@ impl Admin {
         if self.core.cluster.is_alone() {
             return;
         }
-        let (pubsub, listener) = (
-            &self.core.pubsub,
-            Arc::new(TopicListener(Arc::downgrade(self))),
-        );
+        let pubsub = &self.core.pubsub;
+        let listener = Arc::new(TopicListener(Arc::downgrade(self)));
         let requests = pubsub.listen(ALL_NODES, 1, listener.clone()).await;
         let newer = pubsub.listen(NEWER_NODES, 1, listener.clone()).await;
         let _once = self.surveys.subscriptions.set([

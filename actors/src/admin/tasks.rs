@@ -49,10 +49,8 @@ impl Admin {
             })
             .await?
         };
-        let (tasks, inspector) = (
-            &self.core.tasks,
-            user.map_or(Inspector::Operator, Inspector::User),
-        );
+        let tasks = &self.core.tasks;
+        let inspector = user.map_or(Inspector::Operator, Inspector::User);
         let mut periods = periods(&tasks.access.timeline_for(task.id, roles, inspector).await?);
         periods.drain(..periods.len().saturating_sub(PERIODS_MAX));
         let names = self
@@ -124,7 +122,8 @@ impl Admin {
         task: &Task,
         user: Option<UserId>,
     ) -> StoreResult<Vec<CleanupRow>> {
-        let (mut rows, mut reads) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut reads = 0;
         for cleanup in self.core.store.cleanups(task.id).await? {
             let mut task_status = None;
             if let Some(id) = cleanup.task_id.filter(|_| reads < CLEANUP_TASKS_MAX) {

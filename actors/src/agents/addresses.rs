@@ -272,7 +272,8 @@ impl Addresses {
             {
                 Some(Err(_)) if may_count => {
                     // Keeps concurrent senders from recounting too.
-                    (queue.counted_at_ms, queue.was_full) = (Some(now_ms), true);
+                    queue.counted_at_ms = Some(now_ms);
+                    queue.was_full = true;
                     None
                 }
                 known => known,
@@ -354,7 +355,8 @@ mod tests {
     #[test]
     fn a_queue_takes_so_much_and_of_each_sender_a_share() {
         let bounds = bounds(20, 1_000, 10);
-        let (mut queue, mut taken) = (Queue::default(), 0);
+        let mut queue = Queue::default();
+        let mut taken = 0;
         for n in 0..30 {
             let fits = [1, 1, 1].map(|bytes| queue.take(agent(n), bytes, &bounds).is_ok());
             taken += fits.iter().filter(|fits| **fits).count();

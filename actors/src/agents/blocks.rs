@@ -37,7 +37,8 @@ pub struct Watcher {
 impl Blocks {
     #[must_use]
     pub fn new(context: &Arc<Context>, presence: Arc<Presence>) -> Self {
-        let (ends, telling) = (parking_lot::Mutex::default(), tokio::sync::Mutex::default());
+        let ends = parking_lot::Mutex::default();
+        let telling = tokio::sync::Mutex::default();
         Self {
             presence,
             context: context.clone(),

@@ -113,7 +113,8 @@ impl AgentChanges {
         // is online.
         let is_known = agent.visible_to == Audience::Everybody || self.notices.is_online(agent.id);
         if agent.status.is_discoverable() && is_known {
-            let (capabilities, metadata) = (&agent.capabilities, &agent.metadata);
+            let capabilities = &agent.capabilities;
+            let metadata = &agent.metadata;
             let updated = Json::of(&Updated {
                 agent_id: agent.id,
                 capabilities,

@@ -439,7 +439,8 @@ mod tests {
         let (send, places) = std::sync::mpsc::sync_channel(64);
         std::thread::scope(|scope| {
             for _ in 0..8 {
-                let (send, connections) = (send.clone(), connections.clone());
+                let send = send.clone();
+                let connections = connections.clone();
                 scope.spawn(move || {
                     (0..8)
                         .filter_map(|_| connections.place(credential, 10))

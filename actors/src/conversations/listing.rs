@@ -53,10 +53,8 @@ impl Conversations {
         deadline: impl Future<Output = ()>,
     ) -> StoreResult<Page<Conversation>> {
         static LISTENERS: AtomicU64 = AtomicU64::new(0);
-        let (changed, number) = (
-            Arc::new(Changed(Notify::new())),
-            LISTENERS.fetch_add(1, Ordering::Relaxed),
-        );
+        let changed = Arc::new(Changed(Notify::new()));
+        let number = LISTENERS.fetch_add(1, Ordering::Relaxed);
         let _subscription = self
             .context
             .pubsub

@@ -72,7 +72,8 @@ impl Conversations {
             name,
             attempt,
         } = request;
-        let (key, context) = (key_of(agent, id, name)?, &self.context);
+        let key = key_of(agent, id, name)?;
+        let context = &self.context;
         let task = self.context.store.task_without_input(id).await?;
         check_worker(&task, agent.id, attempt)?;
         check_document(

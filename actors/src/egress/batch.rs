@@ -115,7 +115,8 @@ mod tests {
         let write = |at: usize, bytes: &[u8]| {
             UnixStream::from(sends[at].0.try_clone_to_owned()?).write(bytes)
         };
-        let (full, dead) = (io::ErrorKind::WouldBlock, io::ErrorKind::BrokenPipe);
+        let full = io::ErrorKind::WouldBlock;
+        let dead = io::ErrorKind::BrokenPipe;
         vec![
             write(0, sends[0].1),
             write(1, &sends[1].1[..2]),
@@ -149,7 +150,8 @@ mod tests {
         });
         assert_eq!(CALLS.load(Ordering::Relaxed), 1);
         for (at, (sink, mut theirs)) in connections.into_iter().enumerate() {
-            let (flushed, taken) = (sink.flush().ok(), sink.taken_bytes());
+            let flushed = sink.flush().ok();
+            let taken = sink.taken_bytes();
             drop(sink);
             let mut read = Vec::new();
             theirs.read_to_end(&mut read).unwrap();

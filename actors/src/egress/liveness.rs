@@ -184,7 +184,8 @@ mod tests {
     #[test]
     fn what_was_read_is_what_a_ping_followed() {
         let sink: Arc<Sink> = Sink::new(Nowhere, SinkLimits::from(&Limits::default()));
-        let (life, calls) = (PeerLiveness::new(1), Arc::new(AtomicU64::new(0)));
+        let life = PeerLiveness::new(1);
+        let calls = Arc::new(AtomicU64::new(0));
         let ask = || {
             let calls = calls.clone();
             let call = move || {
@@ -248,10 +249,8 @@ mod tests {
     #[test]
     fn who_has_acted_sent_something_after_it_had_read() {
         let sink: Arc<Sink> = Sink::new(Nowhere, SinkLimits::from(&Limits::default()));
-        let (life, acted) = (
-            Arc::new(PeerLiveness::new(1)),
-            Arc::new(AtomicBool::new(false)),
-        );
+        let life = Arc::new(PeerLiveness::new(1));
+        let acted = Arc::new(AtomicBool::new(false));
         let note = acted.clone();
         life.when_acted(&sink, Box::new(move || note.store(true, Ordering::Relaxed)));
         life.acted();

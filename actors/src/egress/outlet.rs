@@ -266,7 +266,8 @@ impl Outlet {
         status: Status,
         response: &[u8],
     ) -> Outcome {
-        let (refs, topic) = ((&self.push_ref, reference), Some(self.name()));
+        let refs = (&self.push_ref, reference);
+        let topic = Some(self.name());
         self.sink
             .write_soon(|out| encode::reply(out, self.version, refs, topic, status, response))
     }

@@ -162,7 +162,8 @@ impl Erasure {
     async fn run(&self, subject: &Subject) -> Result<ErasedCounts, Refusal> {
         let _permit = self.permits.acquire().await;
         self.core.store.index_responses().await?;
-        let (mut erased, mut schedules) = (Erased::default(), 0);
+        let mut erased = Erased::default();
+        let mut schedules = 0;
         match subject {
             Subject::EndUser(client, name) => {
                 let owner = ConversationOwner {

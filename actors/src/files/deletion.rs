@@ -103,7 +103,8 @@ impl Files {
     }
 
     async fn delete_objects(&self, file: &StoredFile, requests_max: usize) -> StoreResult<()> {
-        let (bucket, id) = (self.bucket()?, file.id);
+        let bucket = self.bucket()?;
+        let id = file.id;
         stream::iter(0..file.piece_count())
             .map(Ok)
             .try_for_each_concurrent(requests_max, |number| bucket.delete(id, number))

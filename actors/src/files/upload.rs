@@ -133,7 +133,9 @@ impl Upload<'_> {
     }
 
     async fn write_piece(&mut self) -> StoreResult<()> {
-        let (files, id, number) = (self.files, self.file.id, self.file.piece_count());
+        let files = self.files;
+        let id = self.file.id;
+        let number = self.file.piece_count();
         self.file.size = self.received();
         let stored = Bytes::from(pieces::encode(
             id,

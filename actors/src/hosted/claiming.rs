@@ -41,7 +41,8 @@ pub(super) async fn take_claims(stand_in: Arc<StandIn>) {
             && let Ok(source) = worker.source(filter).await.map(WorkSource::without_named)
         {
             worker.set_slots(wanted, source);
-            (slots, reads_records) = (wanted, reads_now);
+            slots = wanted;
+            reads_records = reads_now;
         }
         match tokio::time::timeout(RETRY_DELAY, events.recv()).await {
             Ok(Some(WorkerEvent::Assigned(job))) => {

@@ -95,7 +95,8 @@ impl Accepting {
         task: Task,
         handoff: Handoff,
     ) -> Result<Receipt, Refusal> {
-        let (receipt, notices) = (receipt_of(&new), self.notices(&new.message));
+        let receipt = receipt_of(&new);
+        let notices = self.notices(&new.message);
         let accepted = Box::pin(self.handoffs.store(new, task.clone(), handoff.clone())).await?;
         self.tell(vec![notices], std::slice::from_ref(&accepted));
         if accepted == Accepted::New {

@@ -225,10 +225,8 @@ impl Messages {
 
     /// Sends a status update and applies it to the agent before returning.
     async fn send_status(&self, new: NewMessage) -> Result<Receipt, Refusal> {
-        let (from, payload) = (
-            new.message.from,
-            new.message.payload.clone().unwrap_or_else(Json::null),
-        );
+        let from = new.message.from;
+        let payload = new.message.payload.clone().unwrap_or_else(Json::null);
         self.changes.check_status(from, &payload).await?;
         let (reply, answer) = Reply::channel();
         self.accept(Sending {
@@ -289,7 +287,9 @@ impl Messages {
         self.check_audience(&sender, from, &recipient, to, &request.kind)
             .await?;
         may_send(&sender, from, &recipient, now)?;
-        let (yours, theirs, asked) = (&sender.versions, &recipient.versions, request.version()?);
+        let yours = &sender.versions;
+        let theirs = &recipient.versions;
+        let asked = request.version()?;
         let version = negotiate(yours, theirs, asked, now, &self.versions)?.version;
         let guarantee = request.guarantee_under(version)?;
         check_signature(&request, from, version, &sender)?;
@@ -484,8 +484,10 @@ impl Messages {
         if message.status != MessageStatus::Failed {
             return Err(not_active(message.status));
         }
-        let (from, to) = (message.from, message.to);
-        let (sender, recipient) = (self.addresses.of(from).await?, self.addresses.of(to).await?);
+        let from = message.from;
+        let to = message.to;
+        let sender = self.addresses.of(from).await?;
+        let recipient = self.addresses.of(to).await?;
         let now = self.context.environment.now();
         may_send(&sender, from, &recipient, now)?;
         self.addresses
@@ -517,7 +519,8 @@ impl Messages {
     pub async fn sweep(&self) -> Result<(usize, usize), Refusal> {
         let now = self.context.environment.now();
         let kept_ms = i64::try_from(self.context.limits.message_ids_kept_ms).unwrap_or(i64::MAX);
-        let (mut ended, mut forgotten) = (0, 0);
+        let mut ended = 0;
+        let mut forgotten = 0;
         let run = self.context.expiry.begin(Expiry::Messages);
         loop {
             let (looked, expired) = self

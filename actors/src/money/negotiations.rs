@@ -197,7 +197,8 @@ pub fn completed(negotiation: &Negotiation, agreement: &Json) -> Json {
     }
     // The agreement is passed on exactly as signed, never re-serialised.
     let amount = agreement.parse::<Agreed>().ok().map(|agreed| agreed.amount);
-    let (session_id, agreement_id) = (negotiation.id, negotiation.agreement);
+    let session_id = negotiation.id;
+    let agreement_id = negotiation.agreement;
     Json::of(&Completed {
         session_id,
         agreement_id,

@@ -93,7 +93,8 @@ impl Rules for PaymentRules {
 
     fn tell(&self, after: &Channel, step: &Step) {
         if let Some(paid) = step.entry.as_ref().and_then(Entry::paid) {
-            let (agent, amount) = (paid.to, paid.earned());
+            let agent = paid.to;
+            let amount = paid.earned();
             self.analytics.record(Event::Earned {
                 agent,
                 capability: CAPABILITY,

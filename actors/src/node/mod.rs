@@ -36,7 +36,8 @@ impl Actors {
         let session_key = parts.server_key.derive("console sessions");
         let store = parts.store.clone();
         let core = Arc::new(services::build(parts));
-        let (realtime, hosted) = (Realtime::new(&core), Hosted::new(&core));
+        let realtime = Realtime::new(&core);
+        let hosted = Hosted::new(&core);
         let mut children = Vec::from_iter(core.pubsub.children());
         children.extend([
             core.presence.child(),

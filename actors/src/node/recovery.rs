@@ -33,7 +33,8 @@ pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
     {
         conversation = Some(last);
     }
-    let (mut after, mut tasks) = (None, 0_usize);
+    let mut after = None;
+    let mut tasks = 0_usize;
     loop {
         let page = store.restored_tasks(after).await?;
         let Some(last) = page.last() else { break };

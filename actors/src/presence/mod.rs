@@ -187,7 +187,8 @@ impl Tracked {
             return;
         }
         self.shown = shown.clone();
-        let (topic, key) = (self.topic.clone(), self.key.clone());
+        let topic = self.topic.clone();
+        let key = self.key.clone();
         let command = Command::Update {
             topic,
             key,
@@ -200,10 +201,8 @@ impl Tracked {
 
 impl Drop for Tracked {
     fn drop(&mut self) {
-        let (topic, key) = (
-            std::mem::take(&mut self.topic),
-            std::mem::take(&mut self.key),
-        );
+        let topic = std::mem::take(&mut self.topic);
+        let key = std::mem::take(&mut self.key);
         let _closed = self.presence.inbox.push_always(Command::Untrack {
             topic,
             key,
@@ -253,7 +252,8 @@ impl Presence {
         shown: PublicMeta,
     ) -> Tracked {
         let id = self.next_track.fetch_add(1, Ordering::Relaxed);
-        let (topic, key) = (topic.into(), key.into());
+        let topic = topic.into();
+        let key = key.into();
         let command = Command::Track {
             topic: topic.clone(),
             key: key.clone(),

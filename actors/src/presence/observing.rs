@@ -74,7 +74,8 @@ impl Presence {
     #[must_use]
     pub fn entries(&self, topic: &str) -> Vec<(SmolStr, Json)> {
         let state = self.state.lock();
-        let (awake, asleep) = (state.topics.get(topic), state.asleep.of(topic));
+        let awake = state.topics.get(topic);
+        let asleep = state.asleep.of(topic);
         let awake = awake.into_iter().flat_map(|topic| topic.presence.metas());
         let metas = awake.chain(asleep.iter().map(|(key, meta)| (key, meta)));
         metas

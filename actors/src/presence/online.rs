@@ -66,7 +66,8 @@ impl Entry {
     /// Updates every connection's presence entries from the current record.
     fn show(&mut self, presence: &Arc<Presence>) {
         self.said = status::availability(&self.agent.metadata);
-        let (published, said) = (self.agent.status.is_discoverable(), self.said);
+        let published = self.agent.status.is_discoverable();
+        let said = self.said;
         let was_published = std::mem::replace(&mut self.published, published);
         let key = self.agent.id.to_string();
         for connection in &mut self.connections {

@@ -75,7 +75,8 @@ impl World {
     fn come(&mut self, bytes: usize) {
         self.tracked += 1;
         let fields = Json::of(&serde_json::json!({ "x": "y".repeat(bytes) }));
-        let (topic, key) = ("t".into(), SmolStr::from(format!("key {}", self.tracked)));
+        let topic = "t".into();
+        let key = SmolStr::from(format!("key {}", self.tracked));
         self.state.apply(
             Command::Track {
                 topic,

@@ -107,7 +107,9 @@ impl Watcher {
 
     /// Suspends the watcher, and schedules a new snapshot for when its connection drains.
     pub fn fall_behind(self, topic: &SmolStr, node: &Arc<Presence>) -> SlowWatcher {
-        let (presence, topic, outlet) = (node.clone(), topic.clone(), self.outlet.id());
+        let presence = node.clone();
+        let topic = topic.clone();
+        let outlet = self.outlet.id();
         let taken_bytes = self.outlet.sink().taken_bytes();
         self.outlet.sink().when_drained(Box::new(move || {
             let _closed = presence
@@ -128,7 +130,8 @@ impl SlowWatcher {
         let sink = self.watcher.outlet.sink();
         let taken_bytes = sink.taken_bytes();
         if taken_bytes > self.taken_bytes {
-            (self.since_ms, self.taken_bytes) = (now_ms, taken_bytes);
+            self.since_ms = now_ms;
+            self.taken_bytes = taken_bytes;
         } else if now_ms.saturating_sub(self.since_ms) >= STALL_MS {
             sink.close(
                 CloseCode::Overloaded,

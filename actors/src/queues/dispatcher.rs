@@ -177,7 +177,8 @@ impl Dispatcher {
             ..Batch::default()
         };
         let mut replies = Replies::default();
-        let (now_ms, mut deferred) = (self.state.monotonic_ms(), self.deferred.lock());
+        let now_ms = self.state.monotonic_ms();
+        let mut deferred = self.deferred.lock();
         if deferred.is_due(now_ms) || !workers.events.is_empty() || !additions.is_empty() {
             deferred.move_to(
                 &mut batch,

@@ -96,7 +96,8 @@ impl Offers {
     /// Makes offers until the future is dropped.
     pub async fn run(&self) {
         let hinted = &self.queues.hints.lanes_to_offer;
-        let (walking, offering) = (FailureLog::new("lanes to offer"), FailureLog::new("offers"));
+        let walking = FailureLog::new("lanes to offer");
+        let offering = FailureLog::new("offers");
         let mut offered = Offered::new();
         let mut after = Lane::default();
         let mut walk_at_ms = 0_u64;

@@ -48,7 +48,8 @@ impl Quota {
         let is_due = open.is_expired(now_ms) || is_needed(open, now_ms);
         if is_due {
             open.begin_count();
-            (open.paused_until_ms, open.expires_at_ms) = (now_ms + RECOUNT_MS, now_ms + KEPT_MS);
+            open.paused_until_ms = now_ms + RECOUNT_MS;
+            open.expires_at_ms = now_ms + KEPT_MS;
         }
         is_due
     }

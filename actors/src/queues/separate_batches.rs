@@ -36,7 +36,8 @@ impl SeparateBatches {
             .map(|job| (job.lane, self.state.workers.lock().planner.floor(job.lane)))
             .collect();
         let named: Vec<TaskId> = batch.affected_tasks(|_| true).collect();
-        let (store, batch) = (&self.state.context.store, Arc::new(batch));
+        let store = &self.state.context.store;
+        let batch = Arc::new(batch);
         let applied = match origin {
             Some(origin) => store.apply_batch_with_origin(batch, origin).await,
             None => store.apply_batch(batch).await,

@@ -138,7 +138,8 @@ impl Stats {
             .queue
             .as_ref()
             .filter(|record| !record.terms.policy.is_named)?;
-        let (terms, lane) = (&record.terms, record.lane(&task.capability));
+        let terms = &record.terms;
+        let lane = record.lane(&task.capability);
         let figures = match self.cached(lane, task.client) {
             Some(figures) => figures,
             None => self.count(lane, task).await.ok()?,

@@ -79,7 +79,8 @@ pub(crate) struct Submissions {
 
 impl Submissions {
     pub fn new(batches: &Arc<SeparateBatches>, streams: &Streams) -> Self {
-        let (state, hints) = (batches.state.clone(), batches.hints.clone());
+        let state = batches.state.clone();
+        let hints = batches.hints.clone();
         // All owners together are bounded by the requests in flight.
         let shares = Shares::fixed(WAITING_PER_OWNER, usize::MAX);
         Self {
@@ -106,7 +107,8 @@ impl Submissions {
         submission: &Submission,
         notify: impl Fn() + Clone + Send + 'static,
     ) -> StoreResult<()> {
-        let (task, job) = (&submission.task, self.job_of(submission));
+        let task = &submission.task;
+        let job = self.job_of(submission);
         let give_up_ms =
             self.state.monotonic_ms() + self.state.context.limits.store_call_timeout_ms;
         let stored = if may_join_batch(&job) {
@@ -140,7 +142,8 @@ impl Submissions {
     ) -> Vec<Result<(), Refusal>> {
         let mut pending = Vec::new();
         for child in children {
-            let (job, task) = (self.job_of(child), &child.task);
+            let job = self.job_of(child);
+            let task = &child.task;
             let delay_ms = task
                 .queue
                 .as_ref()
@@ -193,7 +196,8 @@ impl Submissions {
         child: Arc<Task>,
         origin: ChildOrigin,
     ) -> Result<(), Refusal> {
-        let (id, parent) = (child.id, child.parent().ok_or(ErrorCode::Internal)?);
+        let id = child.id;
+        let parent = child.parent().ok_or(ErrorCode::Internal)?;
         let event = Event::AddChild {
             child: id,
             by: child.client,

@@ -146,11 +146,10 @@ impl Alerts {
 
     /// Checks this node's own counters. That needs no store, and so works while the store fails.
     pub fn look_at_node(&self) {
-        let (metrics, now_ms) = (
-            &self.context.metrics,
-            self.context.environment.monotonic_ms(),
-        );
-        let (dropped, store_failures) = (self.analytics.dropped(), metrics.store_failures.get());
+        let metrics = &self.context.metrics;
+        let now_ms = self.context.environment.monotonic_ms();
+        let dropped = self.analytics.dropped();
+        let store_failures = metrics.store_failures.get();
         let waiting = if metrics.instances_waiting.get() > 0 {
             vec![Subject::Node]
         } else {
@@ -260,7 +259,8 @@ impl Alerts {
 
     /// Checks the next page of agents in id order, starting over after the last.
     async fn look_at_figures(&self) -> StoreResult<()> {
-        let (now, figures) = (self.context.environment.now(), self.analytics.store());
+        let now = self.context.environment.now();
+        let figures = self.analytics.store();
         let since = |minutes: i64| Interval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
         let after = self.told.lock().window_after;
         let window = figures
@@ -310,7 +310,8 @@ impl Alerts {
 
     /// Checks the next page of agents with open tasks for stalls.
     async fn look_at_open(&self) -> StoreResult<()> {
-        let (now, figures) = (self.context.environment.now(), self.analytics.store());
+        let now = self.context.environment.now();
+        let figures = self.analytics.store();
         let after = self.told.lock().open_after;
         let yesterday = Interval::Day.floor(now.plus_ms(-DAY_MS));
         let days = figures

@@ -64,7 +64,8 @@ const PURGE_ROWS_MAX: usize = 10_000;
 impl Analytics {
     #[must_use]
     pub fn new(context: &Arc<Context>, figures: Arc<dyn FigureStore>) -> Arc<Self> {
-        let (pending, flushing) = (Mutex::default(), tokio::sync::Mutex::default());
+        let pending = Mutex::default();
+        let flushing = tokio::sync::Mutex::default();
         Arc::new(Self {
             figures,
             context: context.clone(),

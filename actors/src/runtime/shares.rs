@@ -425,12 +425,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_holder_waits_in_order_and_leaves_nothing_behind() {
-        let (shares, tenant) = (Shares::fixed(10, 100), Tenant::OPERATOR);
+        let shares = Shares::fixed(10, 100);
+        let tenant = Tenant::OPERATOR;
         let mut held = shares.take(tenant, 8).await;
-        let (mut large, mut small) = (
-            Box::pin(shares.take(tenant, 5)),
-            Box::pin(shares.take(tenant, 1)),
-        );
+        let mut large = Box::pin(shares.take(tenant, 5));
+        let mut small = Box::pin(shares.take(tenant, 1));
         assert!((&mut large).now_or_never().is_none() && (&mut small).now_or_never().is_none());
         assert!(held.resize(4));
         let both = (large.await, small.await);

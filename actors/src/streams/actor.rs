@@ -384,7 +384,8 @@ impl State {
 
     fn tell_tail(&self) {
         if self.handle.tail.receiver_count() > 0 {
-            let (seq, ended) = (self.shown_seq, self.ending.is_some());
+            let seq = self.shown_seq;
+            let ended = self.ending.is_some();
             self.handle.tail.send_replace(Tail {
                 seq,
                 ended,

@@ -110,7 +110,8 @@ impl Streams {
     /// Milliseconds until the agent's and the stream's rate limits admit a chunk; 0 if they do now.
     #[must_use]
     pub fn chunk_wait_ms(&self, principal: &Principal, task: TaskId, now_ms: u64) -> u64 {
-        let (limits, tenant) = (&self.registry.context.limits, principal.tenant);
+        let limits = &self.registry.context.limits;
+        let tenant = principal.tenant;
         let of_agent = |agent| {
             self.registry
                 .agent_buckets

@@ -145,7 +145,8 @@ impl Cursor {
                 .map(|reading| self.advance(reading))
                 .unwrap_or_else(|refusal| {
                     if refusal.code == ErrorCode::StreamRestored {
-                        (self.reader.after, self.phase) = (Some(0), Phase::Joining);
+                        self.reader.after = Some(0);
+                        self.phase = Phase::Joining;
                         return vec![StreamEvent::Restart(start_over())];
                     }
                     self.phase = Phase::Done;

@@ -102,7 +102,8 @@ pub struct Tail {
 impl Handle {
     /// Notifies the actor once the reader's connection has room.
     fn wake_when_drained(self: &Arc<Self>, outlet: &Arc<Outlet>) {
-        let (handle, id) = (self.clone(), outlet.id());
+        let handle = self.clone();
+        let id = outlet.id();
         outlet.sink().when_drained(Box::new(move || {
             let _stream_gone = handle.inbox.push_always(Command::Drained(id));
         }));

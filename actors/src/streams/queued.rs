@@ -51,7 +51,8 @@ impl Streams {
             Some(name)
         };
         registry.unopened.add(task);
-        (job.last_seq, job.stream_owner) = (Some(0), owner);
+        job.last_seq = Some(0);
+        job.stream_owner = owner;
     }
 
     /// Gives a stream the record that this node has just committed, and the store's last seq if that is known.

@@ -80,7 +80,8 @@ impl Registry {
     /// This node's name, if all nodes would take it for the owner of a stream that it creates.
     pub fn name_as_creator(&self, task: TaskId) -> Option<SmolStr> {
         let me = self.context.cluster.me();
-        let (name, members) = (me.to_smolstr(), self.members.borrow().clone());
+        let name = me.to_smolstr();
+        let members = self.members.borrow().clone();
         let is_owner = self.settings.owner == StreamOwner::Producer
             && self.context.upgrades.has_allowed(Feature::CreatedStreams)
             && !members.isolated

@@ -68,7 +68,8 @@ impl Announcer {
             return self.notify_submitted(task, None);
         }
         // A named provider may work from this notice alone.
-        let (announcer, task) = (self.clone(), task.clone());
+        let announcer = self.clone();
+        let task = task.clone();
         crate::runtime::spawn(async move {
             let whole = announcer.files.inline_task(task.clone()).await;
             announcer.notify_submitted(&whole.unwrap_or(task), None);

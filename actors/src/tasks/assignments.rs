@@ -43,7 +43,8 @@ impl Assignments {
 
     /// What the task's next claim would bring.
     pub async fn replay(&self, id: TaskId, agent: AgentId) -> Result<Json, Refusal> {
-        let (task, store) = (self.context.store.task(id).await?, &self.context.store);
+        let task = self.context.store.task(id).await?;
+        let store = &self.context.store;
         if !self.access.may_replay(&task, agent).await? {
             return Err(ErrorCode::NotFound.into());
         }

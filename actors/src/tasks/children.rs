@@ -425,7 +425,8 @@ impl Children {
             .budget_root()
             .filter(|_| worker.shares_owner_with(parent.client, parent.client_owner));
         let depth = ancestors.iter().position(|task| Some(*task) == budget_root);
-        let (has_budget, budget_depth) = (depth.is_some(), depth.unwrap_or_default());
+        let has_budget = depth.is_some();
+        let budget_depth = depth.unwrap_or_default();
         Ok(Links {
             conversation,
             ancestors,

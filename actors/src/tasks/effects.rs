@@ -71,8 +71,9 @@ impl EffectPublisher {
         if !task.needs_loading() && !damage::in_task(task) {
             return publish(&self.context, task);
         }
-        let (context, assignments, task) =
-            (self.context.clone(), self.assignments.clone(), task.clone());
+        let context = self.context.clone();
+        let assignments = self.assignments.clone();
+        let task = task.clone();
         runtime::spawn(async move {
             match assignments.for_worker(&task, None).await {
                 Ok(whole) => publish(&context, &whole),
@@ -106,11 +107,9 @@ impl EffectPublisher {
         if self.context.cluster.is_alone() {
             return publish(&self.context);
         }
-        let (context, streams, task) = (
-            self.context.clone(),
-            self.streams.clone(),
-            task.without_input(),
-        );
+        let context = self.context.clone();
+        let streams = self.streams.clone();
+        let task = task.without_input();
         runtime::spawn(async move {
             // The stream's owner may be another node, and has to append the answer before the worker's next chunk.
             let _stored_anyway = streams.catch_up(&task).await;
@@ -240,7 +239,9 @@ impl BatchListener for EffectPublisher {
                 if task.hiring.is_some()
                     || job.record().is_some_and(|record| record.handoff.is_some()) =>
             {
-                let (announcer, task, by) = (self.announcer.clone(), task.clone(), *by);
+                let announcer = self.announcer.clone();
+                let task = task.clone();
+                let by = *by;
                 runtime::spawn(async move { announcer.notify_ended_fully(&task, by).await });
             }
             Effect::Ended(_, by) => self.announcer.notify_ended(task, None, *by),

@@ -113,7 +113,8 @@ impl Events {
                 .event_recipients(recipients.clone(), after, limit)
                 .await?;
             let is_last = listed.len() < limit;
-            let (mut tasks, mut outcomes) = (Vec::new(), Vec::new());
+            let mut tasks = Vec::new();
+            let mut outcomes = Vec::new();
             for (task, owner) in listed {
                 after = *task.as_bytes();
                 match context.quotas.admit_running(owner, bytes).await {

@@ -49,7 +49,9 @@ impl Handoffs {
     /// The payload is invalid; the recipient is the sender, is inactive or lacks a required capability; a referenced
     /// task is not the sender's; the price exceeds the sender's maximum.
     pub(crate) async fn prepare(&self, sent: &NewMessage) -> Result<(Task, Handoff), Refusal> {
-        let (message, store, limits) = (&sent.message, &self.context.store, &self.context.limits);
+        let message = &sent.message;
+        let store = &self.context.store;
+        let limits = &self.context.limits;
         check_other(message.from, message.to, "to_agent_id")?;
         let payload = message.payload.as_ref().ok_or(ErrorCode::Internal)?;
         let request = HandoffRequest::read(payload, limits)?;
@@ -59,7 +61,8 @@ impl Handoffs {
             return Err(ErrorCode::AgentUnavailable.into());
         }
         request.check_recipient(&recipient.capabilities)?;
-        let (mut named, mut parent) = (None, None);
+        let mut named = None;
+        let mut parent = None;
         for (field, id) in request.tasks() {
             let task = self.task_of(message.from, field, id).await?;
             // Any other parent is only a label. A sender may hand off work that it has completed or failed, but must not

@@ -58,7 +58,8 @@ impl Hirings {
         let parent = request.parent_task_id;
         let queue = request.queue || parent.is_some();
         let capability = agent.capabilities.first().map_or("task", String::as_str);
-        let (offered, request) = (request.price, request.task(agent.id, capability));
+        let offered = request.price;
+        let request = request.task(agent.id, capability);
         let price = offered
             .or(agent.handlers.terms(&request.capability).price)
             .or(Some(agent.default_price()));

@@ -64,10 +64,8 @@ impl Retention {
         self.ended_since_purge.store(0, Ordering::Relaxed);
         let mut busy_until_ms = self.context.environment.monotonic_ms() + IDLE_MS / 10;
         while !stop.is_cancelled() {
-            let (ended, now_ms) = (
-                self.ended_since_purge.swap(0, Ordering::Relaxed),
-                self.context.environment.monotonic_ms(),
-            );
+            let ended = self.ended_since_purge.swap(0, Ordering::Relaxed);
+            let now_ms = self.context.environment.monotonic_ms();
             let limit = (2 * ended).clamp(BATCH_MIN, BATCH_MAX);
             if ended > 0 {
                 busy_until_ms = now_ms + IDLE_MS;

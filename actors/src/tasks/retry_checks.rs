@@ -60,10 +60,8 @@ impl RetryChecks {
             return Ok(None);
         };
         let store = &self.context.store;
-        let (root, parent) = (
-            store.task_without_input(root).await?,
-            store.task_without_input(parent).await?,
-        );
+        let root = store.task_without_input(root).await?;
+        let parent = store.task_without_input(parent).await?;
         let has_same_owner = child.client == root.client
             || child.client_owner.is_some() && child.client_owner == root.client_owner;
         let is_worker = parent.provider == child.client
@@ -132,7 +130,8 @@ impl RetryChecks {
     ) -> StoreResult<bool> {
         let store = &self.context.store;
         // A worker may write any id into a record, so the records could form a cycle.
-        let (mut parents, mut seen) = (vec![(task, records)], HashSet::new());
+        let mut parents = vec![(task, records)];
+        let mut seen = HashSet::new();
         while let Some((parent, records)) = parents.pop() {
             for call in records {
                 if call.kind != StepKind::Call || call.status == StepStatus::Completed {

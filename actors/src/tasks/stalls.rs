@@ -78,7 +78,8 @@ impl StallWatch {
             round,
         });
         if known.chunks != chunks {
-            (known.chunks, known.since_ms) = (chunks, now_ms);
+            known.chunks = chunks;
+            known.since_ms = now_ms;
         }
         known.round = round;
         let is_quiet = now_ms.saturating_sub(known.since_ms) >= for_ms;

@@ -48,7 +48,8 @@ impl Usage {
         id: TaskId,
         report: UsageReport,
     ) -> Result<UsageAnswer, Refusal> {
-        let (report, context) = (report.checked()?, &self.context);
+        let report = report.checked()?;
+        let context = &self.context;
         // An older node would leave the rows behind when it erases the task.
         context.upgrades.require(Feature::StepRecords).await?;
         let task = self.context.store.task_without_input(id).await?;

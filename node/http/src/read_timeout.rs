@@ -158,7 +158,8 @@ impl Future for ReadTimeout {
                         .as_mut()
                         .reset(tokio::time::sleep(timeout).deadline());
                 }
-                (self.version, self.phase) = (Some(version), phase);
+                self.version = Some(version);
+                self.phase = phase;
             }
             ready!(self.sleep.as_mut().poll(context));
             match self.phase {

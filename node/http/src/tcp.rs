@@ -234,7 +234,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_write_waits_for_room() {
-        let ((mut stream, mut peer), sent) = (accepted(b"").await, vec![7; 16 << 20]);
+        let (mut stream, mut peer) = accepted(b"").await;
+        let sent = vec![7; 16 << 20];
         let mut received = Vec::new();
         let write = async {
             stream.write_all(&sent).await.unwrap();

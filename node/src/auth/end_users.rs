@@ -207,7 +207,8 @@ impl EndUserAuthenticator {
         let mut validation = Validation::new(header.alg);
         // The library checks only the signature: it knows neither the node's clock nor a token without `aud`.
         validation.required_spec_claims.clear();
-        (validation.validate_exp, validation.validate_aud) = (false, false);
+        validation.validate_exp = false;
+        validation.validate_aud = false;
         let verified = keys
             .iter()
             .find_map(|key| decode::<Json>(jwt, key, &validation).ok());

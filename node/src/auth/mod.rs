@@ -214,10 +214,8 @@ impl Authenticator {
                 Err(ErrorCode::Forbidden.into())
             };
         }
-        let (agent, lookup) = (
-            chosen(choice).and_then(|choice| choice.parse().ok()),
-            (checked.at_ms, checked.as_of),
-        );
+        let agent = chosen(choice).and_then(|choice| choice.parse().ok());
+        let lookup = (checked.at_ms, checked.as_of);
         // The credential was checked before the agent was read, so a stop since then is among the ends that count.
         let remembered = self.principal_as(&checked, agent, from);
         let acting = agent.map(|agent| (credential.id, agent));
@@ -240,7 +238,8 @@ impl Authenticator {
         choice: Option<&str>,
         from: IpAddr,
     ) -> Result<Caller, Refusal> {
-        let (credential, agent) = (&checked.credential, checked.agent.clone());
+        let credential = &checked.credential;
+        let agent = checked.agent.clone();
         match credential.owner {
             Owner::Agent(id) => {
                 check_choice(choice, id)?;
@@ -385,7 +384,8 @@ impl Authenticator {
         };
         let now_ms = self.now_ms();
         // Taken before the read, so that a concurrent revocation also closes the connection being opened.
-        let (as_of, changes) = (self.core.connections.ends(), self.core.online.changes());
+        let as_of = self.core.connections.ends();
+        let changes = self.core.online.changes();
         let (credential, agent) = match Box::pin(self.core.accounts.caller_by_hash(hash)).await {
             Ok(found) => found,
             Err(StoreError::NotFound) => {
@@ -405,7 +405,8 @@ impl Authenticator {
             Owner::User(user) => Some(user),
             Owner::Agent(_) => agent.as_ref().and_then(|agent| agent.owner),
         };
-        let (credential, agent) = (Arc::new(credential), agent.map(Arc::new));
+        let credential = Arc::new(credential);
+        let agent = agent.map(Arc::new);
         let checked = Checked {
             credential,
             agent,

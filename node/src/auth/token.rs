@@ -19,11 +19,9 @@ pub fn verify(token: &str, secret: &str) -> Option<Claims> {
     // The algorithm is fixed, never taken from the token. Times are checked later, with the other claims.
     let mut validation = Validation::new(Algorithm::HS256);
     validation.required_spec_claims.clear();
-    (
-        validation.validate_exp,
-        validation.validate_nbf,
-        validation.validate_aud,
-    ) = (false, false, false);
+    validation.validate_exp = false;
+    validation.validate_nbf = false;
+    validation.validate_aud = false;
     let key = DecodingKey::from_secret(secret.as_bytes()).ok()?;
     decode(token, &key, &validation)
         .ok()

@@ -25,10 +25,8 @@ impl AgentServer {
 }
 
 pub(super) fn as_client(url: Option<String>, ca: Option<&Path>) -> Result<HttpClient, RunError> {
-    let (url, key) = (
-        url.unwrap_or_else(settings::url),
-        settings::key("MUSTER_CLIENT_KEY")?,
-    );
+    let url = url.unwrap_or_else(settings::url);
+    let key = settings::key("MUSTER_CLIENT_KEY")?;
     Ok(HttpClient::new(&url, bare_token(key), roots(&url, ca)?).waiting())
 }
 

@@ -112,7 +112,8 @@ pub fn restore(config: &Config, file: &Path, overwrite: bool) -> Result<String, 
 
 /// Makes the next node that starts treat the store as restored.
 pub(super) async fn mark_restored(config: &Config) -> Result<(), RunError> {
-    let (store, limits) = (&config.store, &config.limits);
+    let store = &config.store;
+    let limits = &config.limits;
     let opened = match store.postgres() {
         Some(settings) => Box::pin(SqlStore::postgres_with(&settings, limits)).await,
         None if store.data_dir.join(STORE).exists() => {

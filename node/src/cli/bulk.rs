@@ -114,7 +114,8 @@ pub(super) async fn run(command: BulkCommand) -> Result<(), RunError> {
         return Ok(());
     }
     request["dry_run"] = json!(false);
-    let (mut done, mut refused) = (0, 0);
+    let mut done = 0;
+    let mut refused = 0;
     loop {
         let mut result = client.send(Method::POST, PATH, Some(&request)).await?;
         for refusal in result["refused"].as_array().into_iter().flatten() {

@@ -54,7 +54,8 @@ pub(super) struct Arguments {
 }
 
 pub(super) async fn run(arguments: Arguments) -> Result<(), RunError> {
-    let (client, limit) = (arguments.server.client()?, arguments.limit as usize);
+    let client = arguments.server.client()?;
+    let limit = arguments.limit as usize;
     let filters = [
         ("capability", arguments.capability),
         ("online_only", arguments.online.then(|| "true".to_owned())),

@@ -154,7 +154,8 @@ fn obstacle_to_signing_key(
 
 /// Lets the workers publish to the app's channels. An agent that was made by hand, or has an app, stays as it is.
 async fn bind_to_app(client: &HttpClient, workers: &Value) -> Result<(), RequestError> {
-    let (id, owner) = (&workers["id"], &workers["owner_user_id"]);
+    let id = &workers["id"];
+    let owner = &workers["owner_user_id"];
     if workers["did"] != did_of("workers", &text(owner)) {
         return Ok(());
     }

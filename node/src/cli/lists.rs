@@ -337,7 +337,8 @@ pub(super) async fn fetch_from(
     filters: &str,
     limit: usize,
 ) -> Result<Listing, RequestError> {
-    let (mut rows, mut cursor) = (Vec::new(), String::new());
+    let mut rows = Vec::new();
+    let mut cursor = String::new();
     loop {
         let wanted = PAGE_ROWS.min(limit - rows.len());
         let mut answer = client

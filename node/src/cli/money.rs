@@ -178,7 +178,8 @@ async fn credit(
         server,
     }: Credit,
 ) -> Result<(), RunError> {
-    let (client, account) = (server.client()?, account.trim());
+    let client = server.client()?;
+    let account = account.trim();
     let reference = reference.unwrap_or_else(|| {
         format!(
             "credit-{:016x}",

@@ -77,7 +77,8 @@ pub(super) async fn run(
         return Ok(());
     }
     request["tags"] = Value::Object(input::tags_of("--tag", &tag)?);
-    let (mut reached, mut refused) = (0, 0);
+    let mut reached = 0;
+    let mut refused = 0;
     loop {
         let mut result = client
             .send(Method::POST, "/api/v1/events", Some(&request))

@@ -69,7 +69,8 @@ impl Reading {
     pub(super) fn write(self, request: &mut Value, stored: &Value) -> Result<(), String> {
         let stored = self.path.iter().fold(stored, |value, name| &value[*name]);
         let value = if self.has_changed() && self.former.as_ref() == Some(stored) {
-            let (option, field) = (self.option, self.path.join("."));
+            let option = self.option;
+            let field = self.path.join(".");
             let advice = match self.current {
                 Ok(current) => format!("To change the stored value, pass '{current}'"),
                 Err(problem) => problem,

@@ -78,8 +78,10 @@ impl Sources {
         let resolved = |paths: &[PathBuf]| -> Vec<PathBuf> {
             paths.iter().flat_map(std::fs::canonicalize).collect()
         };
-        let (mut pending, ignored) = (resolved(&self.paths), resolved(&self.ignored));
-        let (mut files, mut entries) = (Snapshot::new(), 0);
+        let mut pending = resolved(&self.paths);
+        let ignored = resolved(&self.ignored);
+        let mut files = Snapshot::new();
+        let mut entries = 0;
         while let Some(path) = pending.pop() {
             let Some(metadata) = path.metadata().ok().filter(|_| !ignored.contains(&path)) else {
                 continue;

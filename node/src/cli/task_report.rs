@@ -179,7 +179,8 @@ fn lists(task: &Value) -> Vec<String> {
         &task["steps"],
         step_line,
     );
-    let (priced, count) = (&task["priced_children"], &task["priced_child_count"]);
+    let priced = &task["priced_children"];
+    let count = &task["priced_child_count"];
     let shown = items(priced).len();
     let part = if *count == shown {
         String::new()

@@ -55,7 +55,8 @@ pub struct Filter {
 /// # Errors
 /// A word that is nearly a level, or that stands without any: then nothing else would be logged.
 pub fn filter(text: &str) -> Result<Filter, String> {
-    let (mut directives, mut unknown) = (Vec::new(), Vec::new());
+    let mut directives = Vec::new();
+    let mut unknown = Vec::new();
     for text in split(text)
         .into_iter()
         .map(str::trim)
@@ -133,7 +134,8 @@ fn directive(text: &str) -> Result<Directive, String> {
             _ => Ok(Directive::Unknown(text.to_owned())),
         };
     };
-    let (target, word) = (&text[..equals], text[equals + 1..].trim());
+    let target = &text[..equals];
+    let word = text[equals + 1..].trim();
     let level = level(word).ok_or_else(|| no_level(word))?;
     Ok(Directive::Known(format!("{}={level}", target.trim())))
 }

@@ -361,10 +361,8 @@ async fn change_account(
             token,
             verb @ ("revoke" | "revoke-derived"),
         ] => {
-            let (ids, options) = (
-                Pair(path_id(id)?, path_id(token)?),
-                body(&json!({ "derived": verb == "revoke-derived" }))?,
-            );
+            let ids = Pair(path_id(id)?, path_id(token)?);
+            let options = body(&json!({ "derived": verb == "revoke-derived" }))?;
             admin::revoke_token(
                 app,
                 as_operator()?,

@@ -89,10 +89,8 @@ pub async fn connect<B>(
                 page,
             });
             let weak: Weak<LivePage> = Arc::downgrade(&live);
-            let (registered, running) = (
-                live.app.core.connections.register(&principal, weak),
-                live.clone(),
-            );
+            let registered = live.app.core.connections.register(&principal, weak);
+            let running = live.clone();
             span::spawn(async move {
                 let _registered = registered;
                 if let Err(refusal) = contained(Box::pin(running.keep_current())).await.flatten() {
@@ -109,7 +107,9 @@ pub async fn connect<B>(
 impl LivePage {
     /// A rendering is never cancelled: its query would run on, after giving up its lock to the next.
     async fn keep_current(&self) -> Result<(), Refusal> {
-        let (clock, mut shown, mut pause) = (&self.app.core.environment, String::new(), PAUSE_MIN);
+        let clock = &self.app.core.environment;
+        let mut shown = String::new();
+        let mut pause = PAUSE_MIN;
         while !self.closed.is_cancelled() {
             let started_us = clock.monotonic_us();
             let page = pages::load(&self.app, &self.who, &self.page)

@@ -36,7 +36,8 @@ const QUEUES_MAX: usize = 10_000;
 type Loaded = Result<Value, Refused>;
 
 pub async fn load(app: &App, who: &Administrator, uri: &Uri) -> Loaded {
-    let (pages, query) = (Pages { app, who }, read_query::<ListQuery>(uri)?);
+    let pages = Pages { app, who };
+    let query = read_query::<ListQuery>(uri)?;
     let path: Vec<&str> = uri
         .path()
         .split('/')

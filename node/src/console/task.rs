@@ -31,7 +31,8 @@ pub async fn page(app: &App, who: &Administrator, id: TaskId) -> Result<Value, R
         .owner(id)
         .await?
         .filter(|_| who.user().is_none());
-    let (view, usage) = (task.view(), &report.usage);
+    let view = task.view();
+    let usage = &report.usage;
     let by_step: Vec<String> = usage
         .steps
         .iter()

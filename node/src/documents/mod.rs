@@ -169,7 +169,9 @@ pub fn errors_json() -> String {
 #[must_use]
 pub fn errors_markdown() -> String {
     let requests = ErrorCode::ALL.iter().map(|code| {
-        let (reason, rest_code, status) = (code.reason(), code.rest_code(), code.http_status());
+        let reason = code.reason();
+        let rest_code = code.rest_code();
+        let status = code.http_status();
         let retryable = if code.retryable() { "yes" } else { "no" };
         format!(
             "| `{reason}` | `{rest_code}` | {status} | {retryable} | {} |",

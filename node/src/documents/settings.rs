@@ -76,7 +76,9 @@ fn fields(structure: &str) -> Vec<Field> {
     };
     let body = body.split("\n}").next().unwrap_or_default();
     let mut found = Vec::new();
-    let (mut meaning, mut renamed, mut group) = (String::new(), None, None);
+    let mut meaning = String::new();
+    let mut renamed = None;
+    let mut group = None;
     for line in body.lines().map(str::trim) {
         if let Some(comment) = line.strip_prefix("///") {
             meaning.push_str(comment);
@@ -194,7 +196,8 @@ pub fn reference() -> String {
             }
             let name = format!("{}.{}", section.name, setting.name);
             let default = given.and_then(|given| given.get(&setting.name));
-            let (shown, bounds) = (shown(&name, default), bounds(&name, default));
+            let shown = shown(&name, default);
+            let bounds = bounds(&name, default);
             let _infallible = writeln!(
                 out,
                 "* **`{name}`** (default: {shown}{bounds}): {}",

@@ -100,7 +100,8 @@ impl Client {
             .take(tenant, limit.value.saturating_mul(3))
             .await?;
         let uploader = Uploader::new(self.party.sender()?, self.owner.external_client.clone());
-        let (mut frames, mut extractor) = (body.into_stream(), Extractor::default());
+        let mut frames = body.into_stream();
+        let mut extractor = Extractor::default();
         while let Some(frame) = frames.next().await.transpose()? {
             let mut rest = &frame[..];
             while let Some(url) = extractor.push(&mut rest) {

@@ -69,7 +69,8 @@ pub async fn complete(
             .respond());
     }
     drop((permit, body, request));
-    let (client, task) = (Arc::new(client), start.task);
+    let client = Arc::new(client);
+    let task = start.task;
     let waited = async {
         let output = Following::new(client.clone(), start, Silent)
             .cancelling()

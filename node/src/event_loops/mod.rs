@@ -74,8 +74,10 @@ impl Loops {
         let count = count.max(1);
         let start = |_| {
             let inbox = Arc::<Inbox>::default();
-            let (readiness, wakeups) = (Readiness::new()?, wakeups.clone());
-            let (entries, spare) = (Slab::new(), Vec::new());
+            let readiness = Readiness::new()?;
+            let wakeups = wakeups.clone();
+            let entries = Slab::new();
+            let spare = Vec::new();
             runtime::spawn(
                 Loop {
                     inbox: inbox.clone(),

@@ -111,10 +111,8 @@ mod tests {
 
     impl Watched {
         async fn new(count: usize) -> Self {
-            let (mut readiness, listener) = (
-                Readiness::new().unwrap(),
-                TcpListener::bind("127.0.0.1:0").unwrap(),
-            );
+            let mut readiness = Readiness::new().unwrap();
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let pair = |key| {
                 let peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
                 let ours = listener.accept().unwrap().0;

@@ -52,7 +52,8 @@ impl Jar<'_> {
     #[must_use]
     pub fn confine(&self, headers: &[String]) -> Vec<String> {
         let mut held: Vec<String> = self.sent.iter().map(|pair| (*pair).to_owned()).collect();
-        let (mut own, mut copies) = (Vec::new(), Vec::new());
+        let mut own = Vec::new();
+        let mut copies = Vec::new();
         for header in headers.iter().filter(|header| !is_own_cookie(header)) {
             let (cookie, path) = without_path(header);
             let pair = cookie.split(';').next().unwrap_or_default();

@@ -54,10 +54,8 @@ pub fn url(app: &App, head: &Parts) -> String {
         .filter(|pair| !reveals(app, pair))
         .collect::<Vec<_>>()
         .join("&");
-    let (scheme, mark) = (
-        if is_secure { "https" } else { "http" },
-        if query.is_empty() { "" } else { "?" },
-    );
+    let scheme = if is_secure { "https" } else { "http" };
+    let mark = if query.is_empty() { "" } else { "?" };
     format!("{scheme}://{host}{}{mark}{query}", head.uri.path())
 }
 

@@ -265,7 +265,8 @@ async fn connect(
         Err(Denial::NotOwner) => Err((CloseCode::NoCredential, NEEDS_OWNER)),
         Err(Denial::Unsupported(why)) => Err((CloseCode::Unsupported, why)),
     };
-    let (app, mut request) = (app.clone(), Request::from_parts(head, body));
+    let app = app.clone();
+    let mut request = Request::from_parts(head, body);
     let mut response = match newcomer {
         Ok(newcomer) => open_for(&app.clone(), &mut request, peer, async move |sink| {
             Client::start(&app.hosted, newcomer, sink)

@@ -126,7 +126,8 @@ impl Answer {
 
     /// 200 with one page of a ranked list, of which `all` holds the start and, if there is more, one item beyond it.
     pub fn ranked<T: Serialize>(mut all: Vec<T>, skipped: usize, limit: usize) -> Handled {
-        let (total, end) = (all.len(), skipped.saturating_add(limit));
+        let total = all.len();
+        let end = skipped.saturating_add(limit);
         let next = (total > end).then(|| (end as u128).to_be_bytes());
         all.truncate(end);
         Self::page(
@@ -264,7 +265,8 @@ impl Answer {
             .as_ref()
             .err()
             .and_then(|refusal| refusal.retry_after_ms);
-        let (content, null) = (self.content.as_ref().ok(), Json::null());
+        let content = self.content.as_ref().ok();
+        let null = Json::null();
         let pagination = content.and_then(|content| content.pagination.clone());
         let revision = content.and_then(|content| content.revision.as_deref());
         let meta = Meta {

@@ -264,11 +264,9 @@ mod tests {
         zlib.write_all(TEXT.as_bytes()).unwrap();
         let mut deflate = DeflateEncoder::new(Vec::new(), Compression::fast());
         deflate.write_all(TEXT.as_bytes()).unwrap();
-        let (gzip, zlib, deflate) = (
-            gzip(TEXT.as_bytes()),
-            zlib.finish().unwrap(),
-            deflate.finish().unwrap(),
-        );
+        let gzip = gzip(TEXT.as_bytes());
+        let zlib = zlib.finish().unwrap();
+        let deflate = deflate.finish().unwrap();
         let twice = self::gzip(&gzip);
         for (encoding, body) in [
             ("gzip", gzip.clone()),

@@ -64,7 +64,8 @@ pub async fn respond(
     file: StoredFile,
     asked: &HeaderMap,
 ) -> Result<Response<Body>, Refusal> {
-    let (size, tag) = (file.size, entity_tag(&file));
+    let size = file.size;
+    let tag = entity_tag(&file);
     let mut response = Response::builder();
     for (name, value) in download::headers(&file) {
         response = response.header(name, value);

@@ -173,10 +173,8 @@ pub(crate) fn told(status: u16, refusal: &Refusal) -> Response<Body> {
         message: &'a str,
         errors: [Problem<'a>; 1],
     }
-    let (code, message) = (
-        refusal.code,
-        refusal.message.as_deref().unwrap_or(refusal.code.meaning()),
-    );
+    let code = refusal.code;
+    let message = refusal.message.as_deref().unwrap_or(refusal.code.meaning());
     let problem = Problem {
         code: code.rest_code(),
         message,

@@ -75,10 +75,8 @@ pub async fn read(
     } else {
         kind
     };
-    let (usual, of_state) = (
-        limit!(app.config.limits, http_body_bytes_max),
-        limit!(app.config.limits, turn_state_bytes_max),
-    );
+    let usual = limit!(app.config.limits, http_body_bytes_max);
+    let of_state = limit!(app.config.limits, turn_state_bytes_max);
     let limit = if kind == BodyLimit::State && of_state.value > usual.value {
         of_state
     } else {
@@ -249,7 +247,8 @@ async fn within_bounds(
     let left = |since_ms: u64| {
         allowed.saturating_sub(Duration::from_millis(now_ms().saturating_sub(since_ms)))
     };
-    let (mut share, mut since_ms) = (None, now_ms());
+    let mut share = None;
+    let mut since_ms = now_ms();
     while let Some(frame) = timeout(left(since_ms), body.frame()).await.map_err(late)? {
         let Ok(data) = frame.map_err(|_| ErrorCode::MalformedRequest)?.into_data() else {
             continue;

@@ -198,7 +198,8 @@ async fn open(
     if app.core.is_draining() {
         return refuse(empty(StatusCode::SERVICE_UNAVAILABLE));
     }
-    let (core, mount) = (app.core.clone(), asked.mount);
+    let core = app.core.clone();
+    let mount = asked.mount;
     let opening = Opening {
         parts: Box::new(move |sink| SocketParts {
             core,
@@ -357,7 +358,8 @@ async fn read_body(
     mut body: Limited<Incoming>,
     tenant: Tenant,
 ) -> Result<(Vec<u8>, Option<Share<Tenant>>), StatusCode> {
-    let (mut read, mut place) = (Vec::new(), None);
+    let mut read = Vec::new();
+    let mut place = None;
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| {
             let is_too_long = error.is::<LengthLimitError>();

@@ -91,7 +91,8 @@ impl Routes {
     /// The paths and schemas of the endpoints.
     #[must_use]
     pub fn document(&self) -> OpenApi {
-        let (mut document, mut schemas) = (OpenApi::default(), Vec::new());
+        let mut document = OpenApi::default();
+        let mut schemas = Vec::new();
         for (area, endpoint) in &self.documented {
             let mut operation = (endpoint.operation)();
             operation.tags = Some(vec![(*area).to_owned()]);

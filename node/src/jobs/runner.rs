@@ -147,7 +147,8 @@ mod tests {
     }
 
     async fn runs(job: Job<AtomicU32>, stop_after_ms: u64) -> u32 {
-        let (runs, stop) = (Arc::new(AtomicU32::new(0)), CancellationToken::new());
+        let runs = Arc::new(AtomicU32::new(0));
+        let stop = CancellationToken::new();
         let running = tokio::spawn(job.run_until(runs.clone(), stop.clone()));
         tokio::time::sleep(Duration::from_millis(stop_after_ms)).await;
         stop.cancel();

@@ -135,7 +135,8 @@ mod tests {
 
     #[test]
     fn each_client_gets_a_form_that_it_takes() {
-        let (json, events) = (Some(Form::Json), Some(Form::Events));
+        let json = Some(Form::Json);
+        let events = Some(Form::Events);
         for (accept, to_post, to_get) in [
             ("application/json, text/event-stream", events, events),
             ("Text/Event-Stream", events, events),

@@ -97,7 +97,8 @@ pub(super) async fn call(
 ) -> Outcome {
     let verdict = match name {
         "send_message" => {
-            let (request, (reply, answer)) = (read(arguments)?, Reply::channel());
+            let request = read(arguments)?;
+            let (reply, answer) = Reply::channel();
             app.core
                 .messages
                 .send(&caller.principal, request, None, reply)
@@ -112,7 +113,8 @@ pub(super) async fn call(
         "acknowledge_message" => Verdict::Acknowledged,
         _ => Verdict::rejected(read::<Rejection>(arguments)?.reason, &app.config.limits)?,
     };
-    let (agent, message) = (caller.acting()?.id, id::<OfMessage, _>(arguments)?);
+    let agent = caller.acting()?.id;
+    let message = id::<OfMessage, _>(arguments)?;
     let (reply, answer) = Reply::channel();
     app.core
         .messages

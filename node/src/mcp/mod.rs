@@ -158,7 +158,8 @@ impl Mcp {
             Endpoint::LegacyMessages => return self.legacy.post(request, &caller).await,
             Endpoint::Streamable => {}
         }
-        let (generation, method) = (generation_of(request.headers()), request.method().clone());
+        let generation = generation_of(request.headers());
+        let method = request.method().clone();
         let form = form::choose(&method, request.headers_mut());
         let response = match self.streamable(&mut request, generation, &caller).await {
             // A request without a session goes on to rmcp, which rejects it.

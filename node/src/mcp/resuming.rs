@@ -82,7 +82,9 @@ pub(super) fn inner(id: &str) -> Option<&str> {
 /// Splits an id into process, owner and rmcp id.
 fn parts(id: &str) -> Option<(&str, &str, &str)> {
     let mut parts = id.splitn(3, '-');
-    let (process, owner, inner) = (parts.next()?, parts.next()?, parts.next()?);
+    let process = parts.next()?;
+    let owner = parts.next()?;
+    let inner = parts.next()?;
     let is_hex = |text: &str| {
         text.bytes()
             .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'))

@@ -62,7 +62,8 @@ impl SessionlessPresence {
         {
             let mut lately = self.lately.lock();
             if let Some(sign) = lately.get_mut(&principal.credential) {
-                (sign.heard_at_ms, sign.principal) = (heard_at_ms, principal.clone());
+                sign.heard_at_ms = heard_at_ms;
+                sign.principal = principal.clone();
                 return;
             }
             if lately.len() >= NOTED_MAX {
@@ -90,7 +91,8 @@ impl SessionlessPresence {
     /// Removes idle entries, and those whose credential or agent is no longer valid.
     pub fn expire_idle(&self) {
         let core = &self.app.core;
-        let (now, now_ms) = (core.environment.now(), core.environment.monotonic_ms());
+        let now = core.environment.now();
+        let now_ms = core.environment.monotonic_ms();
         let silence_max_ms = self.app.config.limits.socket_idle_timeout_ms;
         self.lately.lock().retain(
             |_,

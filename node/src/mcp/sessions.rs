@@ -226,7 +226,9 @@ impl Sessions {
             .core
             .cluster_usage
             .may_open_stream(&caller.principal)?;
-        let (sessions, id, head) = (self.clone(), id.to_owned(), request.clone().into_parts().0);
+        let sessions = self.clone();
+        let id = id.to_owned();
+        let head = request.clone().into_parts().0;
         // Spawned, so that a disconnect cannot leave a half-initialised session.
         let taken = span::spawn(async move {
             let beginning = sessions

@@ -257,7 +257,8 @@ impl AgentTools {
             return Some(Err(refusal.into()));
         }
         // As over REST, a tool that waits or has a rate of its own takes no store permit.
-        let (admission, tenant) = (&self.app.admission, caller.principal.tenant);
+        let admission = &self.app.admission;
+        let tenant = caller.principal.tenant;
         let written_bytes = entry.changes.then_some(arguments.len());
         let _permit = match name {
             "claim_task" | "wait_task" | "wait_messages" | "task_emit_chunk" => None,

@@ -103,10 +103,8 @@ pub async fn add(
     let environment = &app.core.environment;
     let now = environment.now();
     let id = AgentId::new(now, environment.id_entropy());
-    let (is_found, takes_work) = (
-        new.agent.visible_to.is_some(),
-        new.agent.takes_work_from.is_some(),
-    );
+    let is_found = new.agent.visible_to.is_some();
+    let takes_work = new.agent.takes_work_from.is_some();
     let mut agent = new.agent.into_agent(id, owner, now, &app.config.limits)?;
     // Audiences that the request omits get the configured default.
     if !is_found {

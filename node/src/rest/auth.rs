@@ -117,7 +117,8 @@ pub async fn rotate_key(app: State, caller: Caller) -> Handled {
         return Err(ErrorCode::Forbidden.into());
     }
     let old = caller.principal.credential;
-    let (scopes, expires_at) = (caller.principal.scopes, caller.principal.expires_at);
+    let scopes = caller.principal.scopes;
+    let expires_at = caller.principal.expires_at;
     let terms = Terms {
         scopes,
         expires_at,

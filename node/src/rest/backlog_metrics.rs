@@ -19,7 +19,8 @@ static FAILURES: FailureLog = FailureLog::new("metrics of the store");
 pub async fn refresh(app: &Arc<App>) {
     let app = app.clone();
     let counting = runtime::spawn(async move {
-        let (gauges, started_ms) = (&app.metrics.backlog, app.core.environment.monotonic_ms());
+        let gauges = &app.metrics.backlog;
+        let started_ms = app.core.environment.monotonic_ms();
         let Some(mut due_ms) = gauges
             .due_ms
             .try_lock()
@@ -41,7 +42,8 @@ pub async fn refresh(app: &Arc<App>) {
 }
 
 async fn refresh_tasks(app: &App) -> StoreResult<()> {
-    let (backlog, gauges) = (app.admin.backlog(None).await?, &app.metrics.backlog);
+    let backlog = app.admin.backlog(None).await?;
+    let gauges = &app.metrics.backlog;
     for (status, count) in [
         ("pending", backlog.tasks_pending),
         ("in_progress", backlog.tasks_in_progress),
@@ -103,7 +105,8 @@ async fn refresh_capabilities(app: &App) -> StoreResult<()> {
 
 async fn refresh_usage(app: &App) -> StoreResult<()> {
     let totals = app.core.quotas.totals().await?;
-    let (gauges, limits) = (&app.metrics.backlog, &app.config.limits);
+    let gauges = &app.metrics.backlog;
+    let limits = &app.config.limits;
     for (owner, stored, quota) in [
         (
             "users",

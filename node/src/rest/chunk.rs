@@ -59,7 +59,8 @@ pub async fn emit_chunk(
 
 /// Answers as [`emit_chunk`] does.
 async fn answer(app: &Arc<App>, request: &Request<Bytes>, origin: &Origin, task: TaskId) -> Answer {
-    let (headers, unread) = (request.headers(), IgnoredFields::default());
+    let headers = request.headers();
+    let unread = IgnoredFields::default();
     let handled = async {
         let Producer(principal) = Producer::of(app, headers, origin).await?;
         let Body(chunk) = Body::read(app, headers.get(CONTENT_TYPE), request.body(), &unread)?;

@@ -262,7 +262,8 @@ impl Emitter<'_> {
 
     async fn read(&mut self, mut body: OpenBody) -> Result<(), Stopped> {
         let limits = &self.app.config.limits;
-        let (mut lines, mut has_ended) = (Lines::default(), false);
+        let mut lines = Lines::default();
+        let mut has_ended = false;
         loop {
             let next_line = lines.number();
             self.note_buffered(lines.unread_bytes())
@@ -317,7 +318,8 @@ impl Emitter<'_> {
             self.large = None;
         } else if self.large.is_none() {
             let timeout = Duration::from_millis(self.app.config.limits.handshake_timeout_ms);
-            let (admission, tenant) = (&self.app.admission, self.principal.tenant);
+            let admission = &self.app.admission;
+            let tenant = self.principal.tenant;
             let place = admission.large_bodies.take(tenant, 1).await?;
             let bytes = admission
                 .large_bytes
@@ -330,7 +332,8 @@ impl Emitter<'_> {
 
     /// Passes a line to the stream, as soon as its rate allows.
     async fn emit(&mut self, number: u64, line: &[u8]) -> Result<(), Stopped> {
-        let (core, task) = (&self.app.core, self.upload.task);
+        let core = &self.app.core;
+        let task = self.upload.task;
         let stopped = |refusal| (number, refusal);
         let chunk = self.parse(line).map_err(stopped)?;
         self.position.advance(&chunk);

@@ -158,7 +158,8 @@ async fn keyed(
     else {
         return Ok(None);
     };
-    let (uri, method) = (request.uri(), request.method().as_str());
+    let uri = request.uri();
+    let method = request.method().as_str();
     let acting = request
         .headers()
         .get("x-agent-id")

@@ -182,7 +182,8 @@ async fn list_of(app: &App, caller: &Caller, params: ListParams) -> Handled {
         (None, Some(user)) => Party::User(user),
         (None, None) => return Err(ErrorCode::Forbidden.into()),
     };
-    let (from, to) = (params.from_agent_id, params.to_agent_id);
+    let from = params.from_agent_id;
+    let to = params.to_agent_id;
     let filter = MessageFilter {
         party,
         from,

@@ -120,7 +120,9 @@ fn read_with(
         .filter(|name| !is_sent(name))
         .collect();
     let is_list = known.contains(&"limit");
-    let (mut pairs, mut unread, mut doubtful) = (Vec::new(), Vec::new(), 0);
+    let mut pairs = Vec::new();
+    let mut unread = Vec::new();
+    let mut doubtful = 0;
     for (name, value) in &sent {
         let value = value.trim();
         let found = meant(name, free.iter().copied());
@@ -519,7 +521,8 @@ mod tests {
             cursor: Option<String>,
             offset: Option<u32>,
         }
-        let (page, limits) = ("/?page=2".parse().unwrap(), Limits::default());
+        let page = "/?page=2".parse().unwrap();
+        let limits = Limits::default();
         let meant = |refusal: muster_protocol::base::error_code::Refusal| {
             refusal.details[0].1.as_str().to_owned()
         };

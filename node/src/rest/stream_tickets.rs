@@ -55,10 +55,8 @@ pub async fn create(app: State, maker: TicketCreator, Id(task): Id<TaskId>) -> H
         .as_reader(party.requester(), task)
         .await?;
     let environment = &app.core.environment;
-    let (now, ticket) = (
-        environment.now(),
-        Secret::generate_ticket(environment.random()),
-    );
+    let now = environment.now();
+    let ticket = Secret::generate_ticket(environment.random());
     let owner = match (principal.user, principal.agent) {
         (Some(user), _) => Owner::User(user),
         (None, Some(agent)) => Owner::Agent(agent),

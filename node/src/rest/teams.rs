@@ -178,7 +178,8 @@ pub async fn open_vote(
     Id(id): Id<TeamId>,
     Body(request): Body<VoteRequest>,
 ) -> Handled {
-    let (by, environment) = (caller.principal.acting_agent()?, &app.core.environment);
+    let by = caller.principal.acting_agent()?;
+    let environment = &app.core.environment;
     let action = Action::OpenVote(
         VoteId::new(environment.now(), environment.id_entropy()),
         request,

@@ -99,7 +99,8 @@ impl Front {
     }
 
     async fn handle(&self, route: &Route, mut request: Request<Bytes>) -> Response<Body> {
-        let (sent, unread) = (RawRequest::of(&request), IgnoredFields::default());
+        let sent = RawRequest::of(&request);
+        let unread = IgnoredFields::default();
         let is_get = request.method() == Method::GET;
         request.extensions_mut().insert(unread.clone());
         let mut audited = None;

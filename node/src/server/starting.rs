@@ -71,7 +71,8 @@ impl StartupListener {
         connections: TaskTracker,
     ) -> Self {
         let (opened, front) = watch::channel(None);
-        let (limits, environment) = (Arc::new(limits.clone()), Arc::new(environment.clone()));
+        let limits = Arc::new(limits.clone());
+        let environment = Arc::new(environment.clone());
         let tls = tls.as_ref().map(over_http1_alone);
         let startup = StartupState {
             front,
@@ -156,7 +157,8 @@ impl Handler for Caller {
                 .open
                 .get_or_init(|| Arc::new(OpenConnection::new(front.app.clone(), None)))
                 .clone();
-            let (address, place) = (self.address, self.place.clone());
+            let address = self.address;
+            let place = self.place.clone();
             let peer = Peer {
                 address,
                 place,

@@ -49,7 +49,8 @@ pub fn acceptor(config: &HttpConfig) -> Result<Option<TlsAcceptor>, ConfigError>
     let (Some(certificate), Some(key)) = (&config.tls_certificate, &config.tls_key) else {
         return Ok(None);
     };
-    let (certificate, key) = (certificate.clone(), key.clone());
+    let certificate = certificate.clone();
+    let key = key.clone();
     let files = vec![certificate.clone(), key.clone()];
     let current = Reloading::new("the HTTP certificate", files, move || {
         load(&certificate, &key)

@@ -8,7 +8,9 @@ pub const COLUMNS: &str = "task, number, base, checksum, delta";
 
 /// Reads [`COLUMNS`]. A damaged delta is left empty.
 pub fn read(row: &mut Row<'_>) -> Result<StoredState, Failure> {
-    let (task, number, base) = (row.take()?, row.take()?, row.take()?);
+    let task = row.take()?;
+    let number = row.take()?;
+    let base = row.take()?;
     let (checksum, delta): (u32, _) = (row.take()?, row.cell()?.bytes());
     let is_intact = crc32fast::hash(delta) == checksum;
     Ok(StoredState {

@@ -154,7 +154,8 @@ async fn a_page_that_regenerates_a_backends_turn_keeps_its_budget_and_tags() {
     .await
     .unwrap()
     .0;
-    let (first, again) = (node.task(first).await, node.task(again.id).await);
+    let first = node.task(first).await;
+    let again = node.task(again.id).await;
     assert_eq!((&again.tags, again.budget()), (&first.tags, first.budget()));
 }
 
@@ -237,7 +238,8 @@ async fn a_steering_message_that_has_become_a_turn_follows_the_retry_and_does_no
         .say(json!({ "message": "Look at order 7" }))
         .await
         .unwrap();
-    let (claim, client) = (node.claim().await.unwrap(), principal(&node.client));
+    let claim = node.claim().await.unwrap();
+    let client = principal(&node.client);
     Box::pin(node.core.tasks.replies.send_message(
         Requester::Account(&client),
         turn,

@@ -148,10 +148,8 @@ impl Bus {
         }
         self.tell_members();
         for (from, to) in pairs(&keys) {
-            let (was, is) = (
-                before.contains(&(from.clone(), to.clone())),
-                self.sees(&from, &to),
-            );
+            let was = before.contains(&(from.clone(), to.clone()));
+            let is = self.sees(&from, &to);
             if was && !is {
                 self.event(&from, Event::Down(to));
             } else if is && !was {
@@ -476,7 +474,8 @@ async fn readers_elsewhere_are_told_of_the_end_behind_the_last_chunk_however_lat
     let (task, principal) = fleet.task(1).await;
     let owner = fleet.owner(task.id);
     let other = if owner == "a" { "b" } else { "a" };
-    let (core, there) = (fleet.core(&owner).unwrap(), fleet.core(other).unwrap());
+    let core = fleet.core(&owner).unwrap();
+    let there = fleet.core(other).unwrap();
     let mut tail = there.streams.tail(task.id).await.unwrap();
     // A reader on that node makes the node ask for chunks.
     assert_eq!(
@@ -629,10 +628,8 @@ struct Reader {
 
 impl Reader {
     fn start(fleet: Arc<Fleet>, node: &str, task: TaskId) -> Self {
-        let (seen, stop) = (
-            Arc::new(Mutex::new(Vec::new())),
-            Arc::new(AtomicBool::new(false)),
-        );
+        let seen = Arc::new(Mutex::new(Vec::new()));
+        let stop = Arc::new(AtomicBool::new(false));
         let reader = Self {
             seen: seen.clone(),
             stop: stop.clone(),
@@ -853,17 +850,17 @@ async fn wait_for_places(core: &Core, credential: CredentialId, count: usize) {
 #[tokio::test]
 async fn what_is_used_at_one_node_counts_at_the_others() {
     let fleet = Fleet::of(&["a", "b"]).await;
-    let (a, b) = (fleet.core("a").unwrap(), fleet.core("b").unwrap());
-    let (credential, agent) = (
-        CredentialId::from_bytes([9; 16]),
-        AgentId::from_bytes([8; 16]),
-    );
+    let a = fleet.core("a").unwrap();
+    let b = fleet.core("b").unwrap();
+    let credential = CredentialId::from_bytes([9; 16]);
+    let agent = AgentId::from_bytes([8; 16]);
     let here: Vec<_> = std::iter::repeat_with(|| a.connections.place(credential, SOCKETS_MAX))
         .take(6)
         .collect();
     assert!(here.iter().all(Option::is_some));
     let now_ms = a.environment.monotonic_ms();
-    let (rate, chunks) = (a.limits.requests_per_credential, a.limits.chunks_per_agent);
+    let rate = a.limits.requests_per_credential;
+    let chunks = a.limits.chunks_per_agent;
     for _ in 0..rate.burst {
         a.cluster_usage.requests.take(credential, now_ms).unwrap();
     }

@@ -164,10 +164,8 @@ impl TestNode {
     }
 
     pub async fn claim_with(&self, request: Value) -> Option<Claim> {
-        let (key, request) = (
-            principal(&self.provider).credential,
-            parse::<WorkRequest>(&request),
-        );
+        let key = principal(&self.provider).credential;
+        let request = parse::<WorkRequest>(&request);
         let jobs = self
             .queues()
             .workers

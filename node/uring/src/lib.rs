@@ -49,7 +49,8 @@ mod tests {
             )
         };
         let mut pairs: Vec<(TcpStream, TcpStream)> = (0..300).map(pair).collect();
-        let (full, closed) = (7, 200);
+        let full = 7;
+        let closed = 200;
         pairs[closed].0.shutdown(Shutdown::Write).unwrap();
         pairs[full].0.set_nonblocking(true).unwrap();
         // The buffers grow for a while after they first fill.

@@ -188,7 +188,8 @@ mod tests {
             name: String::new(),
             subscribers: 1,
         };
-        let (mut below, mut seen) = (None, Vec::new());
+        let mut below = None;
+        let mut seen = Vec::new();
         for _ in 0..4 {
             let part = |keys: &[u8]| {
                 let rows = keys

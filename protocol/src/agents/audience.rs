@@ -201,13 +201,11 @@ mod tests {
 
     #[test]
     fn a_draft_is_there_for_its_own_alone() {
-        let (draft, own) = (
-            (agent(1), Some(user(1))),
-            Viewer {
-                agent: Some(agent(2)),
-                owner: Some(user(1)),
-            },
-        );
+        let draft = (agent(1), Some(user(1)));
+        let own = Viewer {
+            agent: Some(agent(2)),
+            owner: Some(user(1)),
+        };
         let stranger = Viewer {
             agent: Some(agent(3)),
             owner: None,

@@ -10,7 +10,8 @@ pub fn normalized(capability: &str) -> String {
 /// Compares ignoring case and surrounding whitespace.
 #[must_use]
 pub fn is_same(one: &str, other: &str) -> bool {
-    let (one, other) = (one.trim(), other.trim());
+    let one = one.trim();
+    let other = other.trim();
     if one.is_ascii() && other.is_ascii() {
         // ASCII fast path: a presence view runs this for every agent.
         return one.eq_ignore_ascii_case(other);

@@ -414,11 +414,9 @@ mod tests {
             base_price: Amount::parse(price).unwrap(),
             reserved: None,
         };
-        let (coder, dear, poet) = (
-            facts("code", 4.0, "1"),
-            facts("code", 4.5, "9"),
-            facts("rhyme", 2.5, "0"),
-        );
+        let coder = facts("code", 4.0, "1");
+        let dear = facts("code", 4.5, "9");
+        let poet = facts("rhyme", 2.5, "0");
         for (payload, shown) in [
             ("{}", [true, true, true]),
             ("[]", [true, true, true]),

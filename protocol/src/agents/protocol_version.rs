@@ -348,7 +348,9 @@ mod tests {
     #[test]
     fn the_highest_common_version_is_used_unless_another_common_one_is_requested() {
         use Version as V;
-        let (c, g, s) = (V::CORE, V::GUARANTEED, V::SIGNED);
+        let c = V::CORE;
+        let g = V::GUARANTEED;
+        let s = V::SIGNED;
         type Case<'a> = (&'a [V], &'a [V], Option<V>, Option<V>);
         let cases: [Case<'_>; 10] = [
             (&[c, g, s], &[c, g, s], None, Some(s)),
@@ -375,7 +377,8 @@ mod tests {
                 None => {
                     let refusal = got.unwrap_err();
                     assert_eq!(refusal.code, ErrorCode::ProtocolVersionIncompatible);
-                    let (yours, theirs) = (serde_json::json!(sender), serde_json::json!(recipient));
+                    let yours = serde_json::json!(sender);
+                    let theirs = serde_json::json!(recipient);
                     let said: serde_json::Value = refusal.response().parse().unwrap();
                     assert_eq!((&said["yours"], &said["theirs"]), (&yours, &theirs));
                 }

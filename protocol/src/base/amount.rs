@@ -81,7 +81,8 @@ impl Amount {
 
 impl fmt::Display for Amount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (whole, fraction) = (self.0 / MICROS_PER_UNIT, self.0 % MICROS_PER_UNIT);
+        let whole = self.0 / MICROS_PER_UNIT;
+        let fraction = self.0 % MICROS_PER_UNIT;
         if fraction == 0 {
             return write!(f, "{whole}");
         }

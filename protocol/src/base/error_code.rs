@@ -223,7 +223,8 @@ impl Refusal {
             Some(rest) => format!("`{field}`{rest}"),
             None => with_field_name(&field, said),
         };
-        (self.field, self.message) = (Some(field), Some(message));
+        self.field = Some(field);
+        self.message = Some(message);
         self
     }
 

@@ -450,7 +450,8 @@ pub fn without_lone_surrogates(text: &str) -> Cow<'_, str> {
         u32::from_str_radix(digits, 16).ok()
     };
     let mut out = String::with_capacity(text.len());
-    let (mut at, mut copied) = (0, 0);
+    let mut at = 0;
+    let mut copied = 0;
     while let Some(next) = text[at..].find('\\') {
         at += next;
         match unit(at) {

@@ -297,7 +297,8 @@ mod tests {
 
     #[test]
     fn a_topic_is_confirmed_when_every_peer_has_noted_it() {
-        let (a, b) = (node("a"), node("b"));
+        let a = node("a");
+        let b = node("b");
         let mut table = Interests::default();
         assert!(table.want(&"alone".into()).1, "nobody else");
         for key in [&a, &b] {
@@ -328,7 +329,8 @@ mod tests {
 
     #[test]
     fn nobody_waits_for_a_peer_that_is_gone_or_silent() {
-        let (a, b) = (node("a"), node("b"));
+        let a = node("a");
+        let b = node("b");
         let mut table = Interests::default();
         table.tell_all(&a);
         table.tell_all(&b);
@@ -357,7 +359,8 @@ mod tests {
 
     #[test]
     fn what_peers_want_is_kept_by_topic_and_forgotten_with_them() {
-        let (a, b) = (node("a"), node("b"));
+        let a = node("a");
+        let b = node("b");
         let interest = |whole, wanted: &[&str], unwanted: &[&str]| Interest {
             token: 1,
             whole,

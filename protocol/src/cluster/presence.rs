@@ -297,7 +297,9 @@ impl Replicas {
     /// Queues an event for a key's remote watchers, ordered after all changes so far.
     pub fn tell(&mut self, topic: &SmolStr, key: &SmolStr, event: &str, payload: &Json) {
         if !self.peers.is_empty() {
-            let (topic, key, payload) = (topic.clone(), key.clone(), payload.clone());
+            let topic = topic.clone();
+            let key = key.clone();
+            let payload = payload.clone();
             self.tells.push(Tell {
                 after: self.own.version(),
                 topic,

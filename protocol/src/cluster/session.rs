@@ -210,7 +210,8 @@ impl Session {
         }
         let frame = self.in_flight.get_mut(self.given)?;
         frame.was_sent = true;
-        let (number, items) = (frame.number, frame.items.clone());
+        let number = frame.number;
+        let items = frame.items.clone();
         self.given += 1;
         self.retry_at_ms = now_ms.saturating_add(RETRY.delay_ms(self.retries));
         Some(self.outgoing(peer_epoch, number, items))
@@ -322,14 +323,18 @@ impl Session {
         self.counts.messages_dropped += waiting;
         self.queue = VecDeque::new();
         self.in_flight.clear();
-        (self.queue_bytes, self.in_flight_bytes, self.given) = (0, 0, 0);
+        self.queue_bytes = 0;
+        self.in_flight_bytes = 0;
+        self.given = 0;
         waiting
     }
 
     fn begin_anew(&mut self) {
         self.drop_all();
         self.counts.resets += 1;
-        (self.next_number, self.received, self.acknowledged) = (1, 0, 0);
+        self.next_number = 1;
+        self.received = 0;
+        self.acknowledged = 0;
         self.unacknowledged_bytes = 0;
         self.owes_answer = true;
     }
@@ -366,7 +371,8 @@ impl Session {
             .queue_bytes
             .min(room)
             .max(first.len() + ITEM_OVERHEAD_BYTES);
-        let (mut items, mut messages) = (BytesMut::with_capacity(bytes), 0);
+        let mut items = BytesMut::with_capacity(bytes);
+        let mut messages = 0;
         while let Some(message) = self.queue.front() {
             let bytes = message.len() + ITEM_OVERHEAD_BYTES;
             if messages > 0 && items.len() + bytes > room {

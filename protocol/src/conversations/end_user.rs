@@ -410,7 +410,8 @@ pub fn without_backend_fields(mut task: Task) -> Task {
     let input = if task.has_message() {
         let mut input = TurnInput::of_task(&task);
         if input.repeats_context() || task.is_instruction() {
-            (input.text, input.message) = (String::new(), None);
+            input.text = String::new();
+            input.message = None;
         }
         let options = input.options.filter(|_| task.has_end_users_options());
         Json::of(&TurnInput {
@@ -453,7 +454,8 @@ fn keep_system_messages(input: &mut TurnInput, earlier: &TurnInput) {
             .unwrap_or_default()
     };
     let is_system = |message: &Json| has_role(message, ["system", "developer"]);
-    let (mut context, sent) = (messages_of(&earlier.context), messages_of(&input.context));
+    let mut context = messages_of(&earlier.context);
+    let sent = messages_of(&input.context);
     context.retain(is_system);
     if !context.is_empty() && !sent.iter().any(is_system) {
         context.extend(sent);

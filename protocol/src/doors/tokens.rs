@@ -90,7 +90,8 @@ impl Tokens {
     /// Returns `None` if the task has reported no tokens.
     pub fn of_meters(amounts: &Amounts) -> Option<Self> {
         let units = |meter: &str| amounts.get(meter).unwrap_or(0) / ONE;
-        let (input, output) = (units("input_tokens"), units("output_tokens"));
+        let input = units("input_tokens");
+        let output = units("output_tokens");
         let tokens = Self {
             input,
             output,

@@ -95,7 +95,8 @@ impl Trimmer {
             Some(b'[')
                 if self.depth == 1 && self.place == Place::Before && self.opens_messages() =>
             {
-                (self.place, self.depth) = (Place::Inside, 2);
+                self.place = Place::Inside;
+                self.depth = 2;
             }
             Some(b'{' | b'[') => self.depth += 1,
             Some(b'}' | b']') if self.depth == 2 && self.place == Place::Inside => {

@@ -99,7 +99,8 @@ fn a_reference_that_the_check_does_not_see_is_not_signed() {
 
 #[test]
 fn a_signed_address_is_for_one_file_until_it_expires() {
-    let (signer, at) = (Signer::new([1; 32]), Timestamp::from_unix_ms);
+    let signer = Signer::new([1; 32]);
+    let at = Timestamp::from_unix_ms;
     let url = signer.url("https://host/prefix", ID, at(5_000));
     let signature = url.rsplit_once('=').unwrap().1;
     let check = |file, expires_ms, now_ms| {
@@ -229,7 +230,8 @@ fn a_browser_shows_only_what_cannot_have_a_script() {
 
 /// The request with a short text in place of each file, and those files.
 fn extracted(body: &str, piece: usize) -> (Value, Vec<String>) {
-    let (mut extractor, mut urls) = (Extractor::default(), Vec::new());
+    let mut extractor = Extractor::default();
+    let mut urls = Vec::new();
     for mut bytes in body.as_bytes().chunks(piece) {
         while let Some(url) = extractor.push(&mut bytes) {
             urls.push(url);

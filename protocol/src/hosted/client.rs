@@ -166,7 +166,8 @@ pub fn result(call: &str, value: Option<&Json>, is_last: bool) -> Json {
 
 #[must_use]
 pub fn failure(call: &str, error: &str) -> Json {
-    let (call, error) = (Json::of(call), Json::of(error));
+    let call = Json::of(call);
+    let error = Json::of(error);
     join(&[
         br#"{"type":"rpc","id":"#,
         call.as_bytes(),

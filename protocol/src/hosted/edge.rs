@@ -162,7 +162,8 @@ impl Edge {
 
     /// The owner is lost. Nobody knows which of the unfinished events have run, so all count as interrupted.
     pub fn owner_lost(&mut self) -> Vec<ToSocket> {
-        let (mut out, mut has_lost_message) = (Vec::new(), self.profile.reset);
+        let mut out = Vec::new();
+        let mut has_lost_message = self.profile.reset;
         let Profile { raw, again, .. } = self.profile;
         self.is_paused = false;
         self.keep(|numbered| {
@@ -189,7 +190,8 @@ impl Edge {
     }
 
     fn close(&mut self, code: u16, reason: String) -> ToSocket {
-        (self.is_closed, self.is_paused) = (true, false);
+        self.is_closed = true;
+        self.is_paused = false;
         self.keep(|numbered| !matches!(numbered.event, Event::Message(_)));
         ToSocket::Close(code, reason)
     }

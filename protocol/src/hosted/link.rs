@@ -60,7 +60,8 @@ impl Link {
 
     /// Returns the count of received frames, which the caller must now send to the peer.
     pub const fn acknowledge(&mut self) -> u64 {
-        (self.told, self.untold_bytes) = (self.got, 0);
+        self.told = self.got;
+        self.untold_bytes = 0;
         self.got
     }
 
@@ -113,8 +114,11 @@ mod tests {
                 .wrapping_add(1_442_695_040_888_963_407);
             (random >> 33) % bound
         };
-        let (mut one, mut other) = (Link::default(), Link::default());
-        let (mut under_way, mut arrived, mut acks) = (VecDeque::new(), Vec::new(), VecDeque::new());
+        let mut one = Link::default();
+        let mut other = Link::default();
+        let mut under_way = VecDeque::new();
+        let mut arrived = Vec::new();
+        let mut acks = VecDeque::new();
         let mut sent = 0_u64;
         while arrived.len() < 2_000 {
             match next(10) {

@@ -70,7 +70,8 @@ impl Estimate {
 
     /// Replaces the estimate with a count that includes everything added so far.
     pub const fn set_count(&mut self, counted: u64) {
-        (self.counted, self.added) = (counted, 0);
+        self.counted = counted;
+        self.added = 0;
     }
 
     /// Begins a count during which more may be added. [`Self::finish_count`] keeps those additions.

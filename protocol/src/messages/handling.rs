@@ -39,7 +39,8 @@ pub fn task(
 /// The verdict of a task that has ended before its message expired.
 #[must_use]
 pub fn verdict(task: &Task) -> Option<(MessageId, Verdict)> {
-    let (record, ended_at) = (task.queue.as_ref()?, task.ended_at?);
+    let record = task.queue.as_ref()?;
+    let ended_at = task.ended_at?;
     let message = record
         .trigger
         .filter(|trigger| ended_at < trigger.expires_at)?

@@ -213,7 +213,8 @@ impl Handoff {
             #[serde(skip_serializing_if = "Option::is_none")]
             reason: Option<&'a str>,
         }
-        let (state, reason) = (self.state(task), self.reason.as_deref());
+        let state = self.state(task);
+        let reason = self.reason.as_deref();
         Json::of(&Update {
             id: self.message,
             state,

@@ -616,7 +616,9 @@ impl Negotiation {
             server,
             now,
         )?;
-        (after.status, after.ended_by, after.agreement) = (Status::Accepted, Some(by), Some(id));
+        after.status = Status::Accepted;
+        after.ended_by = Some(by);
+        after.agreement = Some(id);
         Ok((after, NegotiationEvent::Accepted(Box::new(agreement))))
     }
 }

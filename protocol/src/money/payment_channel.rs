@@ -300,7 +300,8 @@ impl Channel {
     #[must_use]
     pub fn statements(&self, from: Side, amount: Amount, nonce: u64) -> Option<(String, String)> {
         let balances = self.balances_after(from, amount)?;
-        let (payer, payee) = (self.agent(from), self.agent(from.other()));
+        let payer = self.agent(from);
+        let payee = self.agent(from.other());
         let transfer = Transfer {
             channel: &self.id,
             nonce,

@@ -218,7 +218,8 @@ impl ScanPlanner {
                 }
             }
         }
-        (entry.free, entry.idle_since) = (free, self.count);
+        entry.free = free;
+        entry.idle_since = self.count;
     }
 
     #[must_use]
@@ -303,7 +304,8 @@ impl ScanPlanner {
             .iter_mut()
             .filter(|(worker, _)| !self.finishing.is_overdue(**worker))
         {
-            (skipped.until, skipped.is_end) = (skipped.until.min(place), false);
+            skipped.until = skipped.until.min(place);
+            skipped.is_end = false;
         }
         self.active.insert(lane);
     }
@@ -467,15 +469,19 @@ mod tests {
     fn a_request_ends_although_polls_jobs_and_other_workers_keep_restarting_the_scan() {
         // No row matches any worker. The longest lane has more rows than a request may skip.
         for (length, sockets) in [(0, 1), (50, 1), (50, 300), (4_000, 1), (1_000_000, 1)] {
-            let (mut planner, lane) = (ScanPlanner::default(), [1; 16]);
-            let (request, socket) = (0, 1);
+            let mut planner = ScanPlanner::default();
+            let lane = [1; 16];
+            let request = 0;
+            let socket = 1;
             planner.finish(request);
             // A change to the agent's record can register a request again after its wait is over.
             for worker in (socket..=sockets).chain([request]) {
                 planner.register(worker, vec![lane]);
                 planner.set_free(worker, 1);
             }
-            let (mut batches, mut scans_for_socket, mut furthest) = (0, 0, 0);
+            let mut batches = 0;
+            let mut scans_for_socket = 0;
+            let mut furthest = 0;
             while !planner.has_nothing_for(request) {
                 batches += 1;
                 assert!(
@@ -543,7 +549,8 @@ mod tests {
 
     #[test]
     fn a_busy_worker_that_joins_an_empty_lane_does_not_stall_a_waiting_request() {
-        let (mut planner, lane) = (ScanPlanner::default(), [1; 16]);
+        let mut planner = ScanPlanner::default();
+        let lane = [1; 16];
         planner.register(0, vec![lane]);
         planner.set_free(0, 1);
         for busy_worker in 1..=2 {

@@ -217,10 +217,8 @@ impl Renewal {
         let read = |percent| {
             Percent::new(percent).ok_or_else(|| misfit("percent", "must be a number from 0 to 100"))
         };
-        let (message, chars_max) = (
-            self.message.map(|text| text.0),
-            limits.progress_message_chars_max,
-        );
+        let message = self.message.map(|text| text.0);
+        let chars_max = limits.progress_message_chars_max;
         if message
             .as_ref()
             .is_some_and(|message| message.chars().count() > chars_max)

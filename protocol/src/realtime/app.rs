@@ -413,7 +413,8 @@ mod tests {
 
     #[test]
     fn no_app_has_a_higher_rate_than_its_node_gives() {
-        let (hosted, most) = (Rate::per_second(100, 200), Rate::per_second(5_000, 10_000));
+        let hosted = Rate::per_second(100, 200);
+        let most = Rate::per_second(5_000, 10_000);
         for (asked, had) in [
             (None, hosted),
             (Some(5), Rate::per_second(5, 10)),

@@ -121,8 +121,9 @@ impl Pattern {
                 None => return read.next().is_none(),
             }
         };
-        let (mut runs, mut any, mut characters) =
-            (Places::default(), Places::default(), Vec::new());
+        let mut runs = Places::default();
+        let mut any = Places::default();
+        let mut characters = Vec::new();
         for (at, part) in self.0.iter().enumerate().skip(wide) {
             match part {
                 Part::Run => runs.insert(at),

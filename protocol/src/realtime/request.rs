@@ -140,10 +140,8 @@ pub fn check_key(key: &str) -> Result<(), Problem> {
 }
 
 fn wishes(envelope: &Envelope<'_>) -> Result<SubscribeOptions, Problem> {
-    let (since, last) = (
-        number(envelope.since, INVALID_SINCE)?,
-        number(envelope.last, INVALID_LAST)?,
-    );
+    let since = number(envelope.since, INVALID_SINCE)?;
+    let last = number(envelope.last, INVALID_LAST)?;
     let group = envelope
         .group
         .map(|group| text(Some(group)).filter(|group| is_group(group)));

@@ -163,10 +163,8 @@ pub fn failure_rate(
     // Hysteresis: an active alert lasts until the rate is a fifth below the threshold or the window has no failures.
     let goes_on = |percent: u64| reaches(percent.saturating_mul(4) / 5);
     let enough = ended >= settings.failure_tasks_min.max(1);
-    let (error, warning) = (
-        settings.failure_error_percent,
-        settings.failure_warning_percent,
-    );
+    let error = settings.failure_error_percent;
+    let warning = settings.failure_warning_percent;
     if enough && reaches(error) || told == Some(Severity::Error) && goes_on(error) {
         Some(Severity::Error)
     } else if enough && reaches(warning) || told.is_some() && goes_on(warning) {
@@ -525,7 +523,8 @@ mod tests {
 
     #[test]
     fn a_quota_and_a_disk_warn_before_they_are_full_and_clear_by_a_margin() {
-        let (warning, error) = (Some(Severity::Warning), Some(Severity::Error));
+        let warning = Some(Severity::Warning);
+        let error = Some(Severity::Error);
         assert_eq!(
             [899, 900, 999, 1_000].map(|bytes| quota(bytes, 1_000, false)),
             [None, warning, warning, error]

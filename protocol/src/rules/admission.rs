@@ -446,10 +446,8 @@ impl<'a> Admission<'a> {
     /// The signal that moves a job to its wait lane, because of this allowance.
     pub fn limit(&mut self, job: &Job, full: Need<'a>) -> Signal {
         let needs = self.next_needs(job);
-        let (lane, party) = (
-            wait_lane(job.lane, needs.iter()),
-            party_of_wait_lane(&needs),
-        );
+        let lane = wait_lane(job.lane, needs.iter());
+        let party = party_of_wait_lane(&needs);
         let Need {
             allowance, owner, ..
         } = full;
@@ -519,9 +517,11 @@ impl<'a> Admission<'a> {
 
     /// Decides about the first jobs of a wait lane, of which `limit` were asked for. Returns a signal for each that leaves.
     pub fn serve(&mut self, mut row: WaitLane, limit: usize, jobs: &[Job]) -> Vec<Signal> {
-        let (served, mut signals) = (row.allowance, Vec::new());
+        let served = row.allowance;
+        let mut signals = Vec::new();
         self.busy_lanes.remove(&row.lane);
-        (row.served_at, row.admitted) = (self.now, None);
+        row.served_at = self.now;
+        row.admitted = None;
         for job in jobs {
             let needs = self.next_needs(job);
             let signal = match self.full_for(job) {

@@ -153,7 +153,8 @@ mod tests {
 
     /// A line that these parties have joined in this order. Each request is for 1, and has a task of its own.
     fn line_of(parties: &[Option<u8>]) -> (Line, TicketOwners) {
-        let (mut line, mut owners) = (Line::default(), TicketOwners::default());
+        let mut line = Line::default();
+        let mut owners = TicketOwners::default();
         for (number, party) in (1..).zip(parties) {
             let ticket = Ticket {
                 number,

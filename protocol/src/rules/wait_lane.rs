@@ -29,7 +29,8 @@ pub struct WaitLane {
 impl WaitLane {
     pub fn wait_for(&mut self, allowance: AllowanceId) {
         if allowance != self.allowance {
-            (self.allowance, self.position) = (allowance, 0);
+            self.allowance = allowance;
+            self.position = 0;
         }
     }
 

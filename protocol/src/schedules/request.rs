@@ -144,7 +144,8 @@ impl ScheduleRequest {
         let is_stored = stored == Some(&self.timing(now)?);
         let zone = self.zone()?;
         let has_zone = !matches!(zone.iana_name(), Some("UTC" | "Etc/UTC"));
-        let (mut warnings, mut problem) = (Vec::new(), None);
+        let mut warnings = Vec::new();
+        let mut problem = None;
         if let Some(expression) = &mut self.cron {
             let cron = Cron::read(expression, zone)?;
             problem = cron.check_steps().err();

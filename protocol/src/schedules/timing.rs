@@ -51,7 +51,8 @@ impl Timing {
     /// The newest time from `first` until `until`. It bisects, since an outage may have millions.
     pub(super) fn newest(&self, first: Timestamp, until: Timestamp) -> Timestamp {
         let next = |after| self.next_after(after, first).filter(|time| *time <= until);
-        let (mut newest, mut bound) = (first, until);
+        let mut newest = first;
+        let mut bound = until;
         while let Some(later) = next(newest) {
             let middle = later.plus_ms(bound.ms_since(later) / 2);
             newest = next(middle).unwrap_or_else(|| {

@@ -35,7 +35,8 @@ pub fn canonical(name: &str, document: &Json) -> Result<Vec<u8>, Refusal> {
 
 /// Rejects values without a canonical form. `place` is the value's path, and is restored on success.
 fn check_unambiguous(value: &RawValue, place: &mut String) -> Result<(), Refusal> {
-    let (text, length) = (value.get(), place.len());
+    let text = value.get();
+    let length = place.len();
     let unreadable = |_| refuse("", "is not valid JSON");
     match text.as_bytes().first() {
         Some(b'{') => {

@@ -128,11 +128,10 @@ pub fn accept(
     provider_offer: Option<Amount>,
     terms: Digest,
 ) -> String {
-    let (client, provider) = (
-        client_offer.map(Amount::micros),
-        provider_offer.map(Amount::micros),
-    );
-    let (client, provider) = (or_absent(client.as_ref()), or_absent(provider.as_ref()));
+    let client = client_offer.map(Amount::micros);
+    let provider = provider_offer.map(Amount::micros);
+    let client = or_absent(client.as_ref());
+    let provider = or_absent(provider.as_ref());
     lines(
         "negotiation.accept",
         &[session, agent, &amount.micros(), client, provider, &terms],
@@ -170,7 +169,8 @@ impl Attested<'_> {
             hex(self.client.1.as_bytes()),
             hex(self.provider.1.as_bytes()),
         ];
-        let (base_price, amount) = (self.base_price.micros(), self.amount.micros());
+        let base_price = self.base_price.micros();
+        let amount = self.amount.micros();
         let [client_offer, provider_offer] = self
             .offers
             .each_ref()
@@ -212,7 +212,8 @@ pub struct Transfer<'a> {
 
 impl Transfer<'_> {
     fn lines(&self, purpose: &str) -> String {
-        let (a, b) = (self.balances.0.micros(), self.balances.1.micros());
+        let a = self.balances.0.micros();
+        let b = self.balances.1.micros();
         lines(
             purpose,
             &[

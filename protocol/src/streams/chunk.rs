@@ -164,7 +164,8 @@ impl ChunkClaim {
 impl NewChunk {
     #[must_use]
     pub fn empty() -> Self {
-        let (kind, metadata) = (ChunkKind::default(), Json::empty_object());
+        let kind = ChunkKind::default();
+        let metadata = Json::empty_object();
         Self {
             content: Piece::default(),
             kind,

@@ -53,10 +53,8 @@ impl Lines {
                 self.searched = self.start;
             }
             let found = memchr::memchr2(b'\n', b'\r', &self.bytes[self.searched..]);
-            let (start, end) = (
-                self.start,
-                found.map_or(self.bytes.len(), |at| self.searched + at),
-            );
+            let start = self.start;
+            let end = found.map_or(self.bytes.len(), |at| self.searched + at);
             if end - start > bytes_max {
                 return Err(TooLong);
             }
@@ -64,8 +62,9 @@ impl Lines {
                 self.searched = end;
                 return Ok(None);
             }
-            (self.start, self.searched, self.is_after_return) =
-                (end + 1, end + 1, self.bytes[end] == b'\r');
+            self.start = end + 1;
+            self.searched = end + 1;
+            self.is_after_return = self.bytes[end] == b'\r';
             self.ended += 1;
             if !self.bytes[start..end].trim_ascii().is_empty() {
                 return Ok(Some((self.ended, &self.bytes[start..end])));
@@ -90,7 +89,8 @@ mod tests {
     use super::*;
 
     fn read(text: &str, part_bytes: usize, bytes_max: usize) -> Result<Vec<(u64, String)>, u64> {
-        let (mut lines, mut found) = (Lines::default(), Vec::new());
+        let mut lines = Lines::default();
+        let mut found = Vec::new();
         for part in text.as_bytes().chunks(part_bytes).map(Some).chain([None]) {
             match part {
                 Some(part) => lines.push(part),

@@ -269,7 +269,8 @@ pub struct Verifier {
 impl Verifier {
     #[must_use]
     pub fn new(state: &StreamState) -> Self {
-        let (missing, hash) = (Vec::new(), Sha256::new());
+        let missing = Vec::new();
+        let hash = Sha256::new();
         Self {
             next_seq: state.first_seq(),
             hash,

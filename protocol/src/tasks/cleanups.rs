@@ -87,7 +87,8 @@ impl DeferRequest {
             ..TaskRequest::default()
         };
         request.check(limits)?;
-        let (capability, input) = (request.capability, request.input.unwrap_or_else(Json::null));
+        let capability = request.capability;
+        let input = request.input.unwrap_or_else(Json::null);
         if input.as_bytes().len() > INPUT_BYTES_MAX {
             return Err(misfit(
                 "input",
@@ -101,10 +102,8 @@ impl DeferRequest {
                  capabilities",
             ));
         }
-        let (step, when) = (
-            id_of(&[self.step.as_bytes()]),
-            self.when.unwrap_or_default(),
-        );
+        let step = id_of(&[self.step.as_bytes()]);
+        let when = self.when.unwrap_or_default();
         // A step that runs again with another input has acquired another resource, which needs its own cleanup.
         let id = id_of(&[
             &owner_of_client(worker.id, worker.owner),

@@ -128,10 +128,8 @@ impl Task {
 /// the same key, so a task settles only once.
 #[must_use]
 pub fn escrow_settle(task: &Task, ended: TaskStatus, at: Timestamp) -> Entry {
-    let (price, fee) = (
-        task.payment.price.unwrap_or_default().micros(),
-        task.payment.fee.micros(),
-    );
+    let price = task.payment.price.unwrap_or_default().micros();
+    let fee = task.payment.fee.micros();
     let escrow = Account::Escrow {
         task: task.id,
         holder: task.client,

@@ -56,7 +56,8 @@ impl Change {
         let keys = &mut self.team.escalation_keys;
         keys.retain(|known| known.is_kept(now));
         if let Some(key) = &request.key {
-            let (key, fingerprint) = (key_hash(by, key), short_hash(&[Json::of(&body).as_bytes()]));
+            let key = key_hash(by, key);
+            let fingerprint = short_hash(&[Json::of(&body).as_bytes()]);
             if let Some(first) = keys.iter().find(|known| known.key == key) {
                 if first.fingerprint != fingerprint {
                     return Err(Refusal::field(

@@ -228,7 +228,8 @@ impl Change {
         self.awaited_results
             .extend(vote.waiting_task.map(|_| (vote.id, body.clone())));
         let id = self.next_entry(EntryId::from_bytes(*vote.id.as_bytes()));
-        let (kind, author) = (EntryKind::Vote, vote.opened_by);
+        let kind = EntryKind::Vote;
+        let author = vote.opened_by;
         self.put(Entry {
             id,
             kind,

@@ -181,7 +181,8 @@ pub const URL_BYTES_MAX: usize = 2_048;
 #[must_use]
 pub fn part_of(delivery: DeliveryId) -> ([u8; 16], [u8; 16]) {
     let [part, ..] = *delivery.as_bytes();
-    let (mut first, mut last) = ([0; 16], [u8::MAX; 16]);
+    let mut first = [0; 16];
+    let mut last = [u8::MAX; 16];
     first[0] = part;
     last[0] = part;
     (first, last)

@@ -152,7 +152,8 @@ fn events_keep_their_bits() {
 
 #[test]
 fn money_is_told_to_whose_it_is() {
-    let (client, provider) = (AgentId::from_bytes([1; 16]), AgentId::from_bytes([2; 16]));
+    let client = AgentId::from_bytes([1; 16]);
+    let provider = AgentId::from_bytes([2; 16]);
     let user = UserId::from_bytes([3; 16]);
     let amount = |text| Amount::parse(text).unwrap();
     let told = |entry: &Entry| {
@@ -306,7 +307,8 @@ fn a_delivery_is_tried_for_as_long_as_is_said() {
     let settings = WebhookSettings::default();
     let webhook = webhook();
     for chance in [0, 100, 255] {
-        let (mut tried, mut now) = (delivery(0), at(0));
+        let mut tried = delivery(0);
+        let mut now = at(0);
         // Each attempt takes as long as it may.
         let took_ms = i64::try_from(settings.timeout_ms).unwrap();
         let mut attempts = vec![0];

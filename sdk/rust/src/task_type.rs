@@ -93,7 +93,8 @@ impl<Input: Serialize, Output> TaskType<Input, Output> {
 /// The error names the field.
 pub(crate) fn decode<T: DeserializeOwned>(code: &str, what: &str, value: &Value) -> Result<T> {
     serde_path_to_error::deserialize(value).map_err(|error| {
-        let (path, why) = (error.path().to_string(), error.inner().to_string());
+        let path = error.path().to_string();
+        let why = error.inner().to_string();
         let missing = why
             .strip_prefix("missing field `")
             .and_then(|rest| rest.strip_suffix('`'));

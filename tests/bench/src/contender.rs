@@ -101,7 +101,8 @@ impl Server {
 
     /// A client, a provider, and a task between them.
     pub fn task(&mut self) -> (Agent, Agent, String) {
-        let (client, provider) = (self.agent(), self.agent());
+        let client = self.agent();
+        let provider = self.agent();
         let task = self.tasks(&client, [&provider]).remove(0);
         (client, provider, task)
     }

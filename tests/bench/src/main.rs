@@ -102,7 +102,8 @@ fn main() {
         machine()
     );
     let scale = if short {
-        let (time, pause) = (Duration::from_millis(short_ms), Duration::from_secs(2));
+        let time = Duration::from_millis(short_ms);
+        let pause = Duration::from_secs(2);
         Scale {
             time,
             many: sockets.min(4_000),
@@ -137,10 +138,8 @@ fn machine() -> String {
         .lines()
         .find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let (model, kernel) = (
-        model.map_or("an unnamed processor", |(_, name)| name),
-        read("/proc/sys/kernel/osrelease"),
-    );
+    let model = model.map_or("an unnamed processor", |(_, name)| name);
+    let kernel = read("/proc/sys/kernel/osrelease");
     format!("{cores} cores of {model}, Linux {}", kernel.trim())
 }
 

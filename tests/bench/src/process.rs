@@ -155,7 +155,8 @@ fn family(pid: u32) -> Vec<u32> {
     let all: Vec<(u32, u32)> = pids
         .filter_map(|pid| Some((pid, parent_of(pid)?)))
         .collect();
-    let (mut found, mut next) = (vec![pid], 0);
+    let mut found = vec![pid];
+    let mut next = 0;
     while let Some(&known) = found.get(next) {
         found.extend(
             all.iter()

@@ -118,7 +118,9 @@ impl Roster {
             self.joined += 1;
         }
         self.told += (self.came + self.went) as u64;
-        (self.came, self.went, self.has_leaves) = (0, 0, false);
+        self.came = 0;
+        self.went = 0;
+        self.has_leaves = false;
         self.head.clear();
         self.carry.clear();
         if let Some(frames) = &mut self.kept {

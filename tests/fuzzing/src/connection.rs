@@ -20,7 +20,8 @@ pub fn connection(data: &[u8]) {
     let mut line = || lines.next().unwrap_or_default();
     query(line());
     subprotocols(line());
-    let (origin, pattern) = (line(), line());
+    let origin = line();
+    let pattern = line();
     origins(origin, pattern);
     version(line());
 }

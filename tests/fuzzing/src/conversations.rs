@@ -28,8 +28,9 @@ pub fn requests(text: &str, limits: &Limits) {
 
 /// Whatever list of chunks is accepted can be folded.
 pub fn parts(json: &Json, limits: &Limits) {
-    let (mut log, mut fold, mut kept) =
-        (StreamLog::default(), Fold::default(), KeptText::default());
+    let mut log = StreamLog::default();
+    let mut fold = Fold::default();
+    let mut kept = KeptText::default();
     for sent in json.parse::<Vec<Json>>().unwrap_or_default() {
         let Ok(new) = read_object::<ChunkRequest>(sent.as_str())
             .and_then(|sent| sent.into_chunk(None, limits))

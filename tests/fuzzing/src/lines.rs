@@ -7,7 +7,8 @@ pub fn chunk_lines(data: &[u8]) {
     let Some((first, text)) = data.split_first() else {
         return;
     };
-    let (part_bytes, bytes_max) = (usize::from(first % 8) + 1, usize::from(first / 8) * 4);
+    let part_bytes = usize::from(first % 8) + 1;
+    let bytes_max = usize::from(first / 8) * 4;
     assert_eq!(
         in_parts(text, part_bytes, bytes_max),
         at_once(text, bytes_max)
@@ -18,7 +19,8 @@ pub fn chunk_lines(data: &[u8]) {
 type Read = (Vec<(u64, Vec<u8>)>, Option<u64>);
 
 fn in_parts(text: &[u8], part_bytes: usize, bytes_max: usize) -> Read {
-    let (mut lines, mut found) = (Lines::default(), Vec::new());
+    let mut lines = Lines::default();
+    let mut found = Vec::new();
     for part in text.chunks(part_bytes).map(Some).chain([None]) {
         match part {
             Some(part) => lines.push(part),

@@ -216,7 +216,10 @@ pub fn config(data: &[u8]) {
     };
     let mut parts = text.splitn(4, '\0');
     let mut part = || parts.next().unwrap_or_default();
-    let (file, environment, flags, hops) = (part(), part(), part(), part());
+    let file = part();
+    let environment = part();
+    let flags = part();
+    let hops = part();
     let pairs = |text: &str| -> Vec<(String, String)> {
         let pairs = text
             .lines()
@@ -226,7 +229,8 @@ pub fn config(data: &[u8]) {
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .collect()
     };
-    let (environment, flags) = (pairs(environment), pairs(flags));
+    let environment = pairs(environment);
+    let flags = pairs(flags);
     match combine(Some(("file", file)), &environment, &flags) {
         Err(error) => assert!(!error.to_string().is_empty()),
         Ok(config) => is_usable(&config, hops),

@@ -260,7 +260,8 @@ fn metadata(json: &Json, limits: &Limits) {
 
 fn registration(text: &str, limits: &Limits) {
     let read = |text: &str| {
-        let (id, now) = (AgentId::from_bytes([7; 16]), Timestamp::from_unix_ms(1));
+        let id = AgentId::from_bytes([7; 16]);
+        let now = Timestamp::from_unix_ms(1);
         read_object::<Registration>(text)?.into_agent(id, None, now, limits)
     };
     never_echoes(text, |text| read(text).err());

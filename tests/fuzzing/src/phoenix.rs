@@ -107,7 +107,8 @@ fn is_sound(inbound: &Inbound<'_>, message: &str, limits: &Limits) {
         panic!("text has no binary payload")
     };
     // Borrowed: a message is not copied before it is known to be wanted.
-    let (inside, start) = (payload.get().as_ptr() as usize, message.as_ptr() as usize);
+    let inside = payload.get().as_ptr() as usize;
+    let start = message.as_ptr() as usize;
     assert!(start <= inside && inside + payload.get().len() <= start + message.len());
     assert!(!deeper_than(
         payload.get().as_bytes(),
@@ -136,11 +137,13 @@ fn written(version: Version, inbound: &Inbound<'_>) -> String {
     let Payload::Json(payload) = inbound.payload else {
         panic!("text has no binary payload")
     };
-    let (mut topic, mut event) = (Vec::new(), Vec::new());
+    let mut topic = Vec::new();
+    let mut event = Vec::new();
     name(&mut topic, inbound.topic.as_deref());
     name(&mut event, inbound.event.as_deref());
     let [topic, event] = [topic, event].map(|json| String::from_utf8(json).expect("JSON is UTF-8"));
-    let (join_ref, reference) = (inbound.join_ref.as_json(), inbound.reference.as_json());
+    let join_ref = inbound.join_ref.as_json();
+    let reference = inbound.reference.as_json();
     match version {
         Version::V1 => format!(
             "{{\"topic\":{topic},\"event\":{event},\"payload\":{payload},\"ref\":{reference},\"join_ref\":{join_ref}}}"
@@ -159,10 +162,8 @@ fn parts(version: Version, inbound: &Inbound<'_>) -> (Ref, Ref, String) {
 
 /// What a server says about the message is a message too, with the refs as they came.
 fn answers(version: Version, inbound: &Inbound<'_>) {
-    let (refs, topic) = (
-        (&inbound.join_ref, &inbound.reference),
-        inbound.topic.as_deref(),
-    );
+    let refs = (&inbound.join_ref, &inbound.reference);
+    let topic = inbound.topic.as_deref();
     let mut out = Vec::new();
     encode::reply(&mut out, version, refs, topic, Status::Ok, b"{}");
     let reply = std::str::from_utf8(&out).expect("a reply is text");
@@ -244,7 +245,8 @@ fn binary_message(data: &[u8], limits: &Limits) {
     let head: usize = 5 + names.iter().map(|name| name.len()).sum::<usize>();
     assert_eq!(payload, &data[head..]);
     // The server's forms: the lengths lead to the data.
-    let (join_ref, reference) = (&inbound.join_ref, &inbound.reference);
+    let join_ref = &inbound.join_ref;
+    let reference = &inbound.reference;
     let mut out = Vec::new();
     encode::binary::push(&mut out, join_ref, names[2], names[3], payload)
         .expect("names of at most 255 bytes");

@@ -41,7 +41,8 @@ impl Gate {
         let port = listener.local_addr().unwrap().port();
         let way = Arc::new(AtomicU8::new(Way::Open as u8));
         let open: Arc<Mutex<Vec<TcpStream>>> = Arc::default();
-        let (its_way, its_open) = (way.clone(), open.clone());
+        let its_way = way.clone();
+        let its_open = open.clone();
         // It ends with the test, which is a process of its own.
         std::thread::spawn(move || {
             for dialled in listener.incoming().map_while(Result::ok) {
@@ -57,7 +58,8 @@ impl Gate {
                 }
                 let from = dialled.try_clone().unwrap();
                 let to = reached.try_clone().unwrap();
-                let (forth_way, back_way) = (its_way.clone(), its_way.clone());
+                let forth_way = its_way.clone();
+                let back_way = its_way.clone();
                 std::thread::spawn(move || {
                     pass(from, to, &forth_way, &[Way::Silent, Way::SilentForth])
                 });

@@ -91,7 +91,8 @@ impl Node {
                 .map(|item| (*item).to_owned())
                 .collect::<Vec<_>>()
         };
-        let (settings, wrapper) = (owned(settings), owned(wrapper));
+        let settings = owned(settings);
+        let wrapper = owned(wrapper);
         let mut node = Self {
             address,
             operator,

@@ -58,7 +58,8 @@ impl Links {
     /// A new place, for nodes a, b, c and d.
     #[must_use]
     pub fn new() -> Self {
-        let (names, ports) = (["a", "b", "c", "d"], free_ports(4));
+        let names = ["a", "b", "c", "d"];
+        let ports = free_ports(4);
         let ports = std::array::from_fn(|at| (names[at], ports[at]));
         Self {
             folder: tempfile::tempdir().unwrap(),

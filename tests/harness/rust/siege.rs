@@ -178,7 +178,8 @@ impl Siege {
         let wrapper = ["env", "_RJEM_MALLOC_CONF=dirty_decay_ms:0,tcache:false"];
         let settings = [&LONG_TIMEOUTS[..], settings].concat();
         let node = Node::start_under(&wrapper, &folder.path().join("data"), &settings).await;
-        let (agent, innocent) = (node.agent("attacker").await, node.agent("innocent").await);
+        let agent = node.agent("attacker").await;
+        let innocent = node.agent("innocent").await;
         // What is made once is made before anything is weighed.
         drop(
             (0..50)
@@ -233,7 +234,8 @@ impl Siege {
     pub async fn attack<T>(&self, bound: u64, mut attack: impl FnMut(&Self) -> T) {
         let pid = self.node.pid();
         until(&self.node, "muster_sockets", 0).await;
-        let (idle, open) = (allocated(pid), descriptors(pid));
+        let idle = allocated(pid);
+        let open = descriptors(pid);
         let mut grown: Vec<u64> = Vec::new();
         for _ in 0..2 {
             let peak = Arc::new(AtomicU64::new(0));
@@ -321,7 +323,8 @@ impl Siege {
             if kept <= KEPT_BYTES.max(grown / 2) {
                 return kept;
             }
-            let (kept_kib, grown_kib) = (kept / KIB, grown / KIB);
+            let kept_kib = kept / KIB;
+            let grown_kib = grown / KIB;
             assert!(
                 Instant::now() < end,
                 "{}: {kept_kib} KiB stay of {grown_kib}",

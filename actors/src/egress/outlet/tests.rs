@@ -142,7 +142,8 @@ fn a_join_without_a_join_ref_pushes_with_its_ref() {
 #[test]
 fn nothing_precedes_the_reply_or_follows_the_end_of_its_own_join() {
     let (pipe, sink) = open_pipe();
-    let (own, other) = (outlet(&sink, 1, "1", None), outlet(&sink, 2, "2", None));
+    let own = outlet(&sink, 1, "1", None);
+    let other = outlet(&sink, 2, "2", None);
 
     let write = |text: &str| own.write(Class::Stream, &[encoder::text(text.as_bytes())]);
     assert_eq!([write("a"), write("b")], [Outcome::Taken; 2]);

@@ -79,10 +79,8 @@ fn writes_pass_at_once_and_keep_their_order_behind_a_queue() {
 fn what_follows_a_snapshot_is_bounded_as_without_it() {
     let pipe = Pipe::default();
     let sink = sink(&pipe, 100);
-    let (large, small) = (
-        [Bytes::from(vec![b's'; 5_000])],
-        [Bytes::from(vec![b'b'; 60])],
-    );
+    let large = [Bytes::from(vec![b's'; 5_000])];
+    let small = [Bytes::from(vec![b'b'; 60])];
     assert_eq!(sink.write(Class::Snapshot, &large), Outcome::Taken);
     assert_eq!(
         sink.write(Class::Snapshot, &large),
@@ -178,10 +176,8 @@ impl std::task::Wake for Woken {
 
 #[test]
 fn the_loop_is_woken_for_what_the_transport_holds_back_and_for_what_is_written_soon() {
-    let (pipe, woken) = (
-        Pipe::default(),
-        Arc::new(Woken(std::sync::atomic::AtomicUsize::new(0))),
-    );
+    let pipe = Pipe::default();
+    let woken = Arc::new(Woken(std::sync::atomic::AtomicUsize::new(0)));
     let sink = sink(&pipe, 1_000);
     let waker = Waker::from(woken.clone());
     let context = Context::from_waker(&waker);

@@ -123,7 +123,8 @@ impl State {
 
     /// After the last join has left, requeues pushed messages that it cannot have received.
     async fn requeue(&self) {
-        let (registry, live) = (&self.life.registry, &self.life.live);
+        let registry = &self.life.registry;
+        let live = &self.life.live;
         let unheard = {
             let mut inner = live.inner.lock();
             if inner.seats.is_empty() {
@@ -158,8 +159,10 @@ impl State {
     }
 
     async fn step(&self, step: Step) -> Result<(), StoreError> {
-        let (registry, live) = (&self.life.registry, &self.life.live);
-        let (store, environment) = (&registry.context.store, &registry.context.environment);
+        let registry = &self.life.registry;
+        let live = &self.life.live;
+        let store = &registry.context.store;
+        let environment = &registry.context.environment;
         let now = environment.now();
         match step {
             Step::Fetch { known, room } => {

@@ -324,7 +324,8 @@ impl Inner {
         let mut full = Vec::new();
         for seat in self.seats.iter_mut().filter(|seat| !seat.is_full) {
             if seat.outlet.sink().queued_bytes() > lag_bytes_max {
-                (seat.is_full, seat.is_behind) = (true, true);
+                seat.is_full = true;
+                seat.is_behind = true;
                 full.push(seat.outlet.clone());
             }
         }
@@ -428,7 +429,8 @@ impl Live {
 
     /// Resumes a connection once its sink drains. Must be called without the lock.
     fn wait_for(self: &Arc<Self>, outlet: &Arc<Outlet>) {
-        let (live, id) = (self.clone(), outlet.id());
+        let live = self.clone();
+        let id = outlet.id();
         outlet.sink().when_drained(Box::new(move || {
             let mut inner = live.inner.lock();
             if let Some(seat) = inner.seats.iter_mut().find(|seat| seat.outlet.id() == id) {

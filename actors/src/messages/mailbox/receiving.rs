@@ -79,10 +79,8 @@ impl Mailboxes {
     pub async fn receiver(&self, agent: AgentId) -> Receiver {
         // The ids count down, because sockets subscribe to the same topic with ids that count up.
         static NEXT_ID: AtomicU64 = AtomicU64::new(OutletId::MAX);
-        let (id, news) = (
-            NEXT_ID.fetch_sub(1, Ordering::Relaxed),
-            Arc::new(Notify::new()),
-        );
+        let id = NEXT_ID.fetch_sub(1, Ordering::Relaxed);
+        let news = Arc::new(Notify::new());
         let subscription = self
             .0
             .context

@@ -206,12 +206,10 @@ impl TaskChannel {
         payload: &OwnedPayload,
     ) -> Result<(), Refusal> {
         self.joined.require(Side::Provider)?;
-        let (
-            queues,
-            &Joined {
-                task, agent, claim, ..
-            },
-        ) = (&socket.core.queues, &self.joined);
+        let queues = &socket.core.queues;
+        let &Joined {
+            task, agent, claim, ..
+        } = &self.joined;
         let said: Claimed = read_object(payload.json()?.as_str())?;
         let attempt = queues
             .calls
@@ -250,11 +248,10 @@ impl TaskChannel {
             reference,
         } = push;
         let core = &socket.core;
-        let (tenant, agent) = (socket.principal.tenant, self.joined.agent);
-        let (of_stream, of_agent) = (
-            tenant.stream_chunks(&core.limits),
-            tenant.agent_chunks(&core.limits),
-        );
+        let tenant = socket.principal.tenant;
+        let agent = self.joined.agent;
+        let of_stream = tenant.stream_chunks(&core.limits);
+        let of_agent = tenant.agent_chunks(&core.limits);
         let buckets = core.streams.agent_buckets();
         let chunks = &mut self.chunks;
         socket

@@ -192,7 +192,8 @@ impl JoinActor {
         channel: Option<Channel>,
         message: JoinMessage,
     ) -> Handling {
-        let (this, socket) = (self.clone(), socket.clone());
+        let this = self.clone();
+        let socket = socket.clone();
         match message {
             JoinMessage::Join {
                 topic,

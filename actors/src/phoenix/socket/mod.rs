@@ -175,7 +175,8 @@ impl Socket {
         match self.decide(message) {
             Action::Heartbeat => {
                 self.core.metrics.heartbeats_received.inc();
-                let (refs, topic) = ((&Ref::NULL, &message.reference), message.topic.as_deref());
+                let refs = (&Ref::NULL, &message.reference);
+                let topic = message.topic.as_deref();
                 self.sink.write_soon(|out| {
                     encode::reply(out, self.version, refs, topic, Status::Ok, b"{}")
                 });
@@ -340,7 +341,8 @@ impl Socket {
         session.insert(name, message.join_ref.clone(), join.clone());
         // The join is registered before it starts, so its removal cannot precede its insertion.
         drop(session);
-        let (mut before, mut online) = (None, None);
+        let mut before = None;
+        let mut online = None;
         if let Some(old) = old {
             if matches!(topic, Topic::Agent(_) | Topic::Discovery) {
                 online = self
@@ -371,10 +373,8 @@ impl Socket {
     }
 
     fn take_message(&self) -> Result<(), Refusal> {
-        let (limit, now_ms) = (
-            self.principal.tenant.socket_messages(&self.core.limits),
-            self.core.environment.monotonic_ms(),
-        );
+        let limit = self.principal.tenant.socket_messages(&self.core.limits);
+        let now_ms = self.core.environment.monotonic_ms();
         self.bucket
             .lock()
             .take(limit.value, 1, now_ms)

@@ -54,7 +54,8 @@ impl Mail {
     /// The delivery state that the recipient's mailbox tracks.
     #[must_use]
     pub const fn counted(&self) -> CountedPush {
-        let (id, retries) = (self.message.id, self.message.retries);
+        let id = self.message.id;
+        let retries = self.message.retries;
         CountedPush {
             seq: self.seq,
             id,

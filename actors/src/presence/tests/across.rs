@@ -338,7 +338,8 @@ fn a_peer_shows_no_more_entries_than_it_may() {
 fn being_online_is_a_matter_of_all_nodes() {
     let fleet = Fleet::new(2);
     let [a, b] = [&fleet.nodes[0], &fleet.nodes[1]];
-    let (seen, unpublished) = (agent(1, AgentStatus::Active), agent(2, AgentStatus::Draft));
+    let seen = agent(1, AgentStatus::Active);
+    let unpublished = agent(2, AgentStatus::Draft);
     let here = appear(a, &seen);
     let there = appear(b, &seen);
     let draft = appear(a, &unpublished);

@@ -142,10 +142,8 @@ impl State {
         // The earliest attempt, since all that is saved must be in time.
         saved.attempt = saved.attempt.or(chunk.claim.map(|claim| claim.attempt));
         saved.checkpoint = part.checkpoint.take().or(saved.checkpoint.take());
-        let (task, log_lines_max) = (
-            self.task.id,
-            self.registry.context.limits.log_lines_per_task_max,
-        );
+        let task = self.task.id;
+        let log_lines_max = self.registry.context.limits.log_lines_per_task_max;
         saved
             .steps
             .extend(part.steps.take().map(|writes| TaskSteps {

@@ -68,7 +68,8 @@ impl State {
         let topic = task_stream_topic(self.task.id);
         let mut burst = Burst::new(&topic, events);
         let now_ms = self.active_at_ms;
-        let (mut slow, mut delivered) = (Vec::new(), 0);
+        let mut slow = Vec::new();
+        let mut delivered = 0;
         let metrics = &self.registry.context.metrics;
         self.readers.retain_mut(|reader| {
             if reader.mode != Mode::Live {

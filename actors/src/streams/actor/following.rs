@@ -130,7 +130,8 @@ impl State {
             following.unsettled_since_ms = now_ms;
         }
         following.follow = self.registry.next_number();
-        let (follow, chunks) = (following.follow, following.wants_chunks);
+        let follow = following.follow;
+        let chunks = following.wants_chunks;
         match wanted {
             Some(owner) if owner == me => {
                 following.enter(Phase::Claiming, now_ms);

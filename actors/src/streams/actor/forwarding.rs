@@ -116,7 +116,8 @@ impl State {
         };
         for waiting in following.requests.range_mut(first..) {
             let again = std::mem::replace(&mut waiting.sent, true);
-            let (number, request) = (waiting.number, waiting.request.clone());
+            let number = waiting.number;
+            let request = waiting.request.clone();
             if !peer.tell(StreamPeerMessage::Request {
                 number,
                 again,

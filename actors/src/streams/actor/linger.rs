@@ -35,7 +35,8 @@ impl Gathering {
         }
         self.rounds += 1;
         if chunks >= self.window || self.rounds >= ROUNDS {
-            (self.window, self.rounds) = (chunks, 0);
+            self.window = chunks;
+            self.rounds = 0;
         }
     }
 
@@ -78,13 +79,17 @@ impl State {
         }
         let chunks = || self.handle.inbox.count(Command::is_emit);
         let environment = &self.registry.context.environment;
-        let (begun_us, wait_us) = (environment.monotonic_us(), self.gathering.wait_us());
-        let (mut waiting, mut changed_us) = (chunks(), begun_us);
+        let begun_us = environment.monotonic_us();
+        let wait_us = self.gathering.wait_us();
+        let mut waiting = chunks();
+        let mut changed_us = begun_us;
         while self.gathering.expects_more(waiting) {
             tokio::task::yield_now().await;
-            let (now_us, more) = (environment.monotonic_us(), chunks());
+            let now_us = environment.monotonic_us();
+            let more = chunks();
             if more != waiting {
-                (waiting, changed_us) = (more, now_us);
+                waiting = more;
+                changed_us = now_us;
             }
             if now_us - changed_us >= wait_us / 2 || now_us - begun_us >= wait_us {
                 return;

@@ -125,11 +125,9 @@ impl State {
             return;
         }
         self.producer.next_read_ms = u64::MAX;
-        let (registry, handle, known) = (
-            self.registry.clone(),
-            self.handle.clone(),
-            self.producer.node.clone(),
-        );
+        let registry = self.registry.clone();
+        let handle = self.handle.clone();
+        let known = self.producer.node.clone();
         span::spawn(async move {
             let _place = registry.verifying.acquire().await;
             let stored = registry

@@ -159,7 +159,9 @@ impl State {
         let peer = self.peer(node, follow);
         let last_seq = self.shown_seq;
         let mut from = after.max(self.log.first_in_memory() - 1).min(last_seq);
-        let (epoch, first_seq, updated_at) = (self.epoch, self.stored_from, self.task.updated_at);
+        let epoch = self.epoch;
+        let first_seq = self.stored_from;
+        let updated_at = self.task.updated_at;
         peer.tell(StreamPeerMessage::Following {
             epoch,
             first_seq,

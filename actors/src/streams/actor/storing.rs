@@ -15,7 +15,8 @@ use crate::streams::command::Command;
 impl State {
     /// Builds an append's completion callback, which acknowledges or rejects its chunks.
     pub(super) fn when_stored(&self, upto: u64, epoch: u64, acks: Vec<(u64, Ack)>) -> AppendDone {
-        let (handle, registry) = (self.handle.clone(), self.registry.clone());
+        let handle = self.handle.clone();
+        let registry = self.registry.clone();
         Box::new(move |result| {
             let is_news = result.is_err();
             let stored = Command::Stored {

@@ -410,7 +410,9 @@ impl Feed {
     /// After the first send on a stream, records the delivery once the agent has acted on it.
     fn sent(&self, inner: &mut Inner, direction: Direction) {
         if std::mem::take(&mut inner.streams[place(direction)].is_new) {
-            let (shared, task, agent) = (self.shared.clone(), self.task, self.agent);
+            let shared = self.shared.clone();
+            let task = self.task;
+            let agent = self.agent;
             let note = move || {
                 if let Some(shared) = shared.upgrade() {
                     shared.note_heard(task, agent, direction);

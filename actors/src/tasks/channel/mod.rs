@@ -213,7 +213,8 @@ impl TaskChannels {
             kib(context.limits.task_channel_queue_bytes_max).clamp(1, Semaphore::MAX_PERMITS);
         let writers = (0..WRITERS).map(|_| writer::start(context)).collect();
         let room = Arc::new(Semaphore::new(room_kib));
-        let (feeds, heard) = (Mutex::default(), Mutex::default());
+        let feeds = Mutex::default();
+        let heard = Mutex::default();
         Self(Arc::new(Shared {
             writers,
             context: context.clone(),
@@ -397,7 +398,9 @@ impl TaskChannels {
             .acquire_many_owned(wanted)
             .await
             .map_err(|_| ErrorCode::Draining)?;
-        let (task, by, now) = (joined.task, joined.agent, shared.context.environment.now());
+        let task = joined.task;
+        let by = joined.agent;
+        let now = shared.context.environment.now();
         shared
             .context
             .quotas
@@ -472,7 +475,8 @@ impl TaskChannels {
         direction: Direction,
         closing: Closing,
     ) -> Result<bool, Refusal> {
-        let (shared, task) = (&self.0, joined.task);
+        let shared = &self.0;
+        let task = joined.task;
         self.settle(task).await;
         for _ in 0..CLOSE_ATTEMPTS_MAX {
             let state = shared.context.store.task_channel(task).await?;
@@ -545,7 +549,8 @@ impl TaskChannels {
     /// `unauthorized`, `task_not_active`, or a store error.
     pub async fn progress(&self, joined: &Joined, progress: Progress) -> Result<(), Refusal> {
         let payload = Json::of(&progress);
-        let (shared, task) = (&self.0, joined.task);
+        let shared = &self.0;
+        let task = joined.task;
         let now = shared.context.environment.now();
         shared
             .context

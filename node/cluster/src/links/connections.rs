@@ -51,7 +51,8 @@ pub async fn listen(nodes: Arc<Nodes>, listener: TcpListener, tls: Option<Arc<Ce
             nodes.metrics.connection("refused");
             continue;
         };
-        let (nodes, tls) = (nodes.clone(), tls.clone());
+        let nodes = nodes.clone();
+        let tls = tls.clone();
         nodes.clone().tasks.spawn(async move {
             let _place = place;
             let address = stream
@@ -277,7 +278,9 @@ impl Dialler {
             }
             target.is_dialling = true;
             self.dialling += 1;
-            let (nodes, tls, place) = (self.nodes.clone(), self.tls.clone(), place.clone());
+            let nodes = self.nodes.clone();
+            let tls = self.tls.clone();
+            let place = place.clone();
             let outcomes = self.outcomes.0.clone();
             self.nodes.tasks.spawn(async move {
                 let dialled = nodes

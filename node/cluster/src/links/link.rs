@@ -150,7 +150,8 @@ impl Link {
     }
 
     fn take_frame(&self, via: Via, frame: Frame) {
-        let (now_ms, now_us) = (self.nodes.now_ms(), self.nodes.now_us());
+        let now_ms = self.nodes.now_ms();
+        let now_us = self.nodes.now_us();
         let header = &frame.header;
         let key = header.from.clone();
         if header.to.is_none() && !self.is_open(&key) {
@@ -276,7 +277,9 @@ impl Link {
                 tracing::info!(peer = %key, "a node is up");
                 let session = Session::new(self.nodes.next_epoch(), self.nodes.bounds);
                 let mut state = self.peer.state.lock();
-                (state.echo, state.round_trip_us, state.carrier) = (None, None, None);
+                state.echo = None;
+                state.round_trip_us = None;
+                state.carrier = None;
                 state.open = Some(Open {
                     key: key.clone(),
                     session,
@@ -367,14 +370,16 @@ impl Link {
 
     /// Sends as many queued frames as flow control allows.
     fn pump(&self) {
-        let (now_ms, now_us) = (self.nodes.now_ms(), self.nodes.now_us());
+        let now_ms = self.nodes.now_ms();
+        let now_us = self.nodes.now_us();
         let mut state = self.peer.state.lock();
         let Some(carrier) = self.carrier(&state, now_ms) else {
             state.carrier = None;
             return;
         };
         if state.carrier != Some(carrier) {
-            (state.carrier, state.carrier_since_ms) = (Some(carrier), now_ms);
+            state.carrier = Some(carrier);
+            state.carrier_since_ms = now_ms;
         }
         while let Some(open) = state.open.as_mut() {
             let Some(out) = open.session.poll(now_ms, carrier) else {
@@ -401,7 +406,8 @@ impl Link {
 
     /// Sends an ack-only frame over the current transport.
     fn answer(&self) {
-        let (now_ms, now_us) = (self.nodes.now_ms(), self.nodes.now_us());
+        let now_ms = self.nodes.now_ms();
+        let now_us = self.nodes.now_us();
         let mut state = self.peer.state.lock();
         let Some(carrier) = self.carrier(&state, now_ms) else {
             return;
@@ -409,7 +415,8 @@ impl Link {
         let Some(open) = state.open.as_mut() else {
             return;
         };
-        let (out, key) = (open.session.bare(), open.key.clone());
+        let out = open.session.bare();
+        let key = open.key.clone();
         if !self.put(&state, carrier, &key, &out, now_us, None) {
             give_back_bare(&mut state);
         }
@@ -420,7 +427,8 @@ impl Link {
     fn heartbeat(&self) {
         // Called before locking, because it locks every peer's state.
         let known_nodes = self.nodes.known_nodes();
-        let (now_ms, now_us) = (self.nodes.now_ms(), self.nodes.now_us());
+        let now_ms = self.nodes.now_ms();
+        let now_us = self.nodes.now_us();
         let mut state = self.peer.state.lock();
         state.heartbeat_at_ms = now_ms + self.nodes.config.heartbeat_ms;
         let direct = state
@@ -628,7 +636,8 @@ mod tests {
         hear(&nodes, key("b", 1), Some(nodes.me.clone()));
         hear(&nodes, key("c", 1), None);
         until(|| *receiver.came.lock() == [key("b", 1)]).await;
-        let (known, stranger) = (nodes.find_peer("b").unwrap(), nodes.find_peer("c").unwrap());
+        let known = nodes.find_peer("b").unwrap();
+        let stranger = nodes.find_peer("c").unwrap();
         for peer in [&known, &stranger] {
             peer.tell(LinkMessage::Tick);
         }

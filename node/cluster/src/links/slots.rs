@@ -180,7 +180,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_that_was_given_up_while_it_was_agreed_on_keeps_no_other_out() {
-        let (slots, first, second) = (Slots::default(), connection(1), connection(3));
+        let slots = Slots::default();
+        let first = connection(1);
+        let second = connection(3);
         let candidate = slots.consider(&first);
         assert!(slots.stand(&first).is_ok() && slots.stand(&second).is_err());
         // The other waits until nothing is left of the first, which is never opened.
@@ -199,7 +201,9 @@ mod tests {
 
     #[test]
     fn what_was_agreed_on_stays_until_nothing_is_left_of_it() {
-        let (slots, first, second) = (Slots::default(), connection(1), connection(3));
+        let slots = Slots::default();
+        let first = connection(1);
+        let second = connection(3);
         let candidate = slots.consider(&first);
         assert!(slots.holds("b", first.id) && slots.is_empty());
         assert!(slots.stand(&first).is_ok());

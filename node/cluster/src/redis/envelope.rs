@@ -223,7 +223,8 @@ mod tests {
 
     #[test]
     fn what_is_sealed_is_hidden_and_opens_once() {
-        let (mut sealer, mut opener) = (sealer(1), Opener::new(secret()));
+        let mut sealer = sealer(1);
+        let mut opener = Opener::new(secret());
         for frame in [
             &b"the first of these frames"[..],
             b"",
@@ -238,10 +239,8 @@ mod tests {
                 Err(Refused::Repeated)
             );
         }
-        let (one, other) = (
-            sealer.seal(CHANNEL, b"same").unwrap(),
-            sealer.seal(CHANNEL, b"same").unwrap(),
-        );
+        let one = sealer.seal(CHANNEL, b"same").unwrap();
+        let other = sealer.seal(CHANNEL, b"same").unwrap();
         assert_ne!(
             one[HEAD_BYTES..],
             other[HEAD_BYTES..],
@@ -283,7 +282,8 @@ mod tests {
 
     #[test]
     fn what_was_recorded_does_not_come_again_and_nobody_else_is_held_up_by_it() {
-        let (mut sealer, mut opener) = (sealer(1), Opener::new(secret()));
+        let mut sealer = sealer(1);
+        let mut opener = Opener::new(secret());
         let recorded: Vec<Vec<u8>> = (0..5)
             .map(|_| sealer.seal(CHANNEL, b"x").unwrap())
             .collect();

@@ -424,7 +424,8 @@ impl Inner {
     /// The next batch to publish; `None` if the queue is empty.
     fn next_batch(&self) -> Option<Vec<Queued>> {
         let mut queue = self.queue.lock();
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while bytes < BATCH_BYTES && batch.len() < BATCH_FRAMES_MAX {
             let Some(queued) = queue.frames.pop_front() else {
                 break;

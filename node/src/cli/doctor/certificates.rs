@@ -65,7 +65,8 @@ pub(super) fn check(config: &Config, report: &mut Report) {
 
 /// Time until an otherwise usable certificate expires; negative once it has.
 fn remaining_ms(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<i64, RunError> {
-    let (name, provider) = (certificate.display(), provider());
+    let name = certificate.display();
+    let provider = provider();
     let chain = certificates(certificate)?;
     let secret =
         PrivateKeyDer::from_pem_file(key).map_err(|error| format!("{}: {error}", key.display()))?;

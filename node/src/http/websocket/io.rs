@@ -181,7 +181,8 @@ mod tests {
         let acceptor = TlsAcceptor::from(Arc::new(server));
         let accepting = async { acceptor.accept(listener.accept().await.unwrap().0).await };
         let (peer, accepted) = tokio::join!(connecting, accepting);
-        let (mut peer, (tcp, session)) = (peer.unwrap(), accepted.unwrap().into_inner());
+        let mut peer = peer.unwrap();
+        let (tcp, session) = accepted.unwrap().into_inner();
         let tls = Io::new(tcp.into_std().unwrap(), Some(session));
         assert!(!tls.holds_back());
         let mut written = 0;

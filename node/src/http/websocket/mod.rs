@@ -291,7 +291,8 @@ impl<S: SocketHandler> Connection<S> {
     fn messages(&mut self, bytes: &mut [u8]) -> usize {
         let mut at = 0;
         self.held_up = false;
-        let (socket, limits) = (self.socket.clone(), self.socket.decoder_limits());
+        let socket = self.socket.clone();
+        let limits = self.socket.decoder_limits();
         loop {
             if self.phase != Phase::Open {
                 return bytes.len();

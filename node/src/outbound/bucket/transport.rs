@@ -66,7 +66,8 @@ fn error_code(body: &[u8]) -> &str {
 }
 
 fn rejection(peer: &str, response: &Response<Bytes>) -> HttpError {
-    let (status, code) = (response.status(), error_code(response.body()));
+    let status = response.status();
+    let code = error_code(response.body());
     let region = response
         .headers()
         .get("x-amz-bucket-region")

@@ -91,7 +91,8 @@ async fn what_is_not_public_is_refused_however_it_is_written() {
         "http://[::ffff:7f00:1]/",
     ] {
         assert!(client(&[]).check(url).await.is_err(), "{url}");
-        let (webhook, now) = (webhook(url), Timestamp::from_unix_ms(0));
+        let webhook = webhook(url);
+        let now = Timestamp::from_unix_ms(0);
         assert!(
             client(&[])
                 .call(&webhook, &delivery(), now, wanted())

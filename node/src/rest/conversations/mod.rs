@@ -331,10 +331,8 @@ pub async fn history(
         files,
     }): Params<WindowParams>,
 ) -> Handled {
-    let (window, page) = (
-        Window { after, last },
-        history_page(&app, &PageParams { limit, cursor })?,
-    );
+    let window = Window { after, last };
+    let page = history_page(&app, &PageParams { limit, cursor })?;
     let page = app
         .core
         .conversations
@@ -369,10 +367,8 @@ pub async fn stop(
     Params(of): Params<OwnerParams>,
     Body(request): Body<Stop>,
 ) -> Handled {
-    let (conversations, id) = (
-        &app.core.conversations,
-        id_of(&app, &party, &name, of.external_client)?,
-    );
+    let conversations = &app.core.conversations;
+    let id = id_of(&app, &party, &name, of.external_client)?;
     let cancelled = match request.descendants {
         Some(true) => conversations.stop_descendants(id).await?,
         _ => conversations.stop(id).await?,

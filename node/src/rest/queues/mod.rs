@@ -37,7 +37,8 @@ pub async fn claim_for(
     gone: &CancellationToken,
     is_repeatable: bool,
 ) -> Result<Vec<Arc<Job>>, Refused> {
-    let (queues, agent) = (&app.core.queues, caller.acting()?.id);
+    let queues = &app.core.queues;
+    let agent = caller.acting()?.id;
     let wait = app
         .core
         .connections

@@ -109,11 +109,9 @@ pub async fn publish(
         .publish_and_wait(&meter, publish)
         .await?;
     let kept = stored.map(|stored| stored.kept());
-    let (id, seq, ts) = (
-        kept.map(|kept| kept.id),
-        kept.map(|kept| kept.seq),
-        kept.map(|kept| kept.ts),
-    );
+    let id = kept.map(|kept| kept.id);
+    let seq = kept.map(|kept| kept.seq);
+    let ts = kept.map(|kept| kept.ts);
     RealtimeResponse::new(&Published {
         channel,
         delivered,

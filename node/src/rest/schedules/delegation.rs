@@ -110,10 +110,8 @@ pub async fn post_turn(
         .as_ref()
         .or(delegation.conversation.as_ref())
         .ok_or_else(no_conversation)?;
-    let (request, chain) = (
-        delegation.turn(request)?,
-        Box::pin(app.core.schedules.post_chain(id)).await?,
-    );
+    let request = delegation.turn(request)?;
+    let chain = Box::pin(app.core.schedules.post_chain(id)).await?;
     let (turn, is_new) =
         Box::pin(
             app.core

@@ -178,7 +178,8 @@ pub async fn create(
     headers: HeaderMap,
     Body(request): Body<TaskRequest>,
 ) -> Handled {
-    let (tasks, client) = (&app.core.tasks, caller.acting()?);
+    let tasks = &app.core.tasks;
+    let client = caller.acting()?;
     let task = if request.key.is_some() || request.parent_task_id.is_some() {
         tasks
             .submitter

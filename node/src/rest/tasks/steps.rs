@@ -145,14 +145,13 @@ pub async fn records(
     Id(id): Id<TaskId>,
     Params(params): Params<RecordParams>,
 ) -> Handled {
-    let (task, agent) = (
-        app.core.tasks.queries.get_without_input(id).await?,
-        caller.principal.agent.unwrap_or(NOBODY),
-    );
+    let task = app.core.tasks.queries.get_without_input(id).await?;
+    let agent = caller.principal.agent.unwrap_or(NOBODY);
     if !app.core.tasks.access.may_replay(&task, agent).await? {
         check_visible(&app, &caller, &task).await?;
     }
-    let (from, only_waiting) = (params.from.unwrap_or(0), params.waiting == Some(true));
+    let from = params.from.unwrap_or(0);
+    let only_waiting = params.waiting == Some(true);
     Answer::ok(
         &app.core
             .tasks

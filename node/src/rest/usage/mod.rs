@@ -101,10 +101,8 @@ pub async fn sums_for(
     params: &UsageParams,
 ) -> Result<Vec<UsageSum>, Refused> {
     let filled = |text: &Option<String>| text.clone().filter(|text| !text.trim().is_empty());
-    let (per, since) = (
-        filled(&params.per),
-        filled(&params.since).unwrap_or("30d".into()),
-    );
+    let per = filled(&params.per);
+    let since = filled(&params.since).unwrap_or("30d".into());
     per.iter()
         .try_for_each(|per| tags::check_name(per, "per"))?;
     let typed = TypedSelection {

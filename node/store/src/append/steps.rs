@@ -104,7 +104,8 @@ async fn save_log(sql: &Sql<'_>, steps: &TaskSteps) -> Result<(), Failure> {
         .await?;
     let mut rows = Vec::new();
     for (number, line) in (last + 1..).zip(&writes.logs) {
-        let (id, key) = (hash_of(&line.id), line.key.as_deref().map(hash_of));
+        let id = hash_of(&line.id);
+        let key = line.key.as_deref().map(hash_of);
         let step = line.step.as_ref();
         rows.push(Vec::from(values![
             *task,

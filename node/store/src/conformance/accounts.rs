@@ -155,7 +155,8 @@ pub async fn what_was_revoked_is_found_by_time(store: &dyn Store) {
         Ok(vec![])
     );
     // In parts, each from where the one before ended.
-    let (mut found, mut since) = (Vec::new(), (at(0), None));
+    let mut found = Vec::new();
+    let mut since = (at(0), None);
     loop {
         let part = store
             .credentials_ended_since(since.0, since.1, 2)
@@ -637,10 +638,8 @@ pub async fn names_sort_by_their_bytes(store: &dyn Store) {
 }
 
 pub async fn blocks_work_both_ways_and_end(store: &dyn Store) {
-    let (one, two) = (
-        add_agent(store, 1, None).await.id,
-        add_agent(store, 2, None).await.id,
-    );
+    let one = add_agent(store, 1, None).await.id;
+    let two = add_agent(store, 2, None).await.id;
     store.block(one, two, Some(at(100)), 10).await.unwrap();
     for (agent, other) in [(one, two), (two, one)] {
         assert_eq!(

@@ -39,7 +39,9 @@ pub async fn apps_belong_to_users_and_keys_to_apps(store: &dyn Store) {
     for n in 1..=2 {
         store.create_user(user(n)).await.unwrap();
     }
-    let (first, second, other) = (app(1, 1), app(2, 1), app(3, 2));
+    let first = app(1, 1);
+    let second = app(2, 1);
+    let other = app(3, 2);
     for app in [&first, &second, &other] {
         store.create_app(app.clone(), 2).await.unwrap();
     }
@@ -80,7 +82,8 @@ pub async fn apps_belong_to_users_and_keys_to_apps(store: &dyn Store) {
     );
     assert_eq!(store.app(None, first.id).await, Ok(renamed.clone()));
 
-    let (one, two) = (key(1, &first), key(2, &first));
+    let one = key(1, &first);
+    let two = key(2, &first);
     store.create_app_key(one.clone(), None, 2).await.unwrap();
     store.create_app_key(two.clone(), None, 2).await.unwrap();
     assert_eq!(
@@ -142,7 +145,8 @@ pub async fn apps_belong_to_users_and_keys_to_apps(store: &dyn Store) {
 
 pub async fn an_agent_is_bound_to_one_app(store: &dyn Store) {
     store.create_user(user(1)).await.unwrap();
-    let (one, two) = (app(1, 1), app(2, 1));
+    let one = app(1, 1);
+    let two = app(2, 1);
     for app in [&one, &two] {
         store.create_app(app.clone(), 2).await.unwrap();
     }

@@ -250,10 +250,8 @@ async fn figures_on_postgres() {
         .await
         .unwrap();
     // Two nodes at once add up.
-    let (one, two) = (
-        store.figures(&limits).unwrap(),
-        store.figures(&limits).unwrap(),
-    );
+    let one = store.figures(&limits).unwrap();
+    let two = store.figures(&limits).unwrap();
     let entries: Vec<Entry> = (0..50)
         .map(|n| entry(agent(9), 60_000 * (n % 7), "x", 1))
         .collect();

@@ -24,7 +24,8 @@ fn amount(text: &str) -> Amount {
 
 /// What agent 1 hands to agent 2, under a key of its own.
 fn handed(n: u8, price: Option<&str>) -> (NewMessage, Task, Handoff) {
-    let (from, to) = (agent(1, None), agent(2, None));
+    let from = agent(1, None);
+    let to = agent(2, None);
     let price = price.map(amount);
     let task = task(n, &from, &to);
     let task = Task {

@@ -47,7 +47,8 @@ fn question(n: u8, to: &str) -> Intervention {
 }
 
 pub async fn questions_are_asked_once_and_settled_once(store: &dyn Store) {
-    let (one, two) = (app(store, 1).await, app(store, 2).await);
+    let one = app(store, 1).await;
+    let two = app(store, 2).await;
     let [first, second, third] = [question(1, "ada"), question(2, "ada"), question(3, "bob")];
     assert_eq!(
         store.ask(one, first.clone(), Some([7; 32]), 2).await,

@@ -197,11 +197,10 @@ async fn finish(store: &dyn Store, task: &Task, ending: Ending) -> StoreResult<T
 
 /// Held with the task, and settled with its end, once.
 pub async fn escrows_follow_their_task(store: &dyn Store) {
-    let (client, provider) = (
-        add_agent(store, 1, None).await,
-        add_agent(store, 2, None).await,
-    );
-    let (payer, payee) = (Account::Agent(client.id), Account::Agent(provider.id));
+    let client = add_agent(store, 1, None).await;
+    let provider = add_agent(store, 2, None).await;
+    let payer = Account::Agent(client.id);
+    let payee = Account::Agent(provider.id);
     store.post_entry(credit(payer, "10", "a")).await.unwrap();
     let endings = [
         (
@@ -371,10 +370,8 @@ pub async fn much_at_once_adds_up(store: &dyn Store) {
 
 /// What the platform keeps is counted, and can be taken out once.
 pub async fn fees_are_counted_and_taken_out(store: &dyn Store) {
-    let (client, provider) = (
-        add_agent(store, 1, None).await,
-        add_agent(store, 2, None).await,
-    );
+    let client = add_agent(store, 1, None).await;
+    let provider = add_agent(store, 2, None).await;
     let totals = || async move {
         let totals = store.ledger_totals().await.unwrap();
         (

@@ -31,7 +31,8 @@ pub async fn a_key_takes_along_what_it_has_issued(store: &dyn Store) {
     let owner = Owner::Agent(add_agent(store, 1, None).await.id);
     let key = |n, maker| made_by(maker, n, CredentialKind::AgentKey, owner);
     let first = credential(1, CredentialKind::AgentKey, owner);
-    let (second, other) = (key(2, first.id), key(3, first.id));
+    let second = key(2, first.id);
+    let other = key(3, first.id);
     let third = key(4, second.id);
     let session = Credential {
         parent: Some(third.id),
@@ -100,7 +101,8 @@ pub async fn a_token_takes_keys_along_when_that_is_asked(store: &dyn Store) {
         .create_credential(token.clone(), hash(1), 10)
         .await
         .unwrap();
-    let (one, two) = (agent(2, Some(user(1).id)), agent(3, Some(user(1).id)));
+    let one = agent(2, Some(user(1).id));
+    let two = agent(3, Some(user(1).id));
     let of_one = made_by(token.id, 2, CredentialKind::AgentKey, Owner::Agent(one.id));
     let of_two = made_by(token.id, 3, CredentialKind::AgentKey, Owner::Agent(two.id));
     store
@@ -198,7 +200,8 @@ pub async fn webhooks_end_with_what_they_were_made_with(store: &dyn Store) {
         .claim_deliveries(at(10), 7, at(500), 10, 10)
         .await
         .unwrap();
-    let (id, lease) = (claims[0].delivery.id, claims[0].lease);
+    let id = claims[0].delivery.id;
+    let lease = claims[0].lease;
     assert_eq!(store.is_claimed(gone.id, id, lease, at(20)).await, Ok(true));
     assert_eq!(
         store.is_claimed(gone.id, id, lease + 1, at(20)).await,

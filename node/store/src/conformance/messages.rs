@@ -731,10 +731,8 @@ pub async fn messages_outlive_the_store(fixture: Fixture) {
 /// Whose lists a message is in, and how lists are narrowed and go on.
 pub async fn messages_are_listed_by_party(store: &dyn Store) {
     store.create_user(user(1)).await.unwrap();
-    let (own, other) = (
-        add_agent(store, 1, Some(user(1).id)).await,
-        add_agent(store, 2, None).await,
-    );
+    let own = add_agent(store, 1, Some(user(1).id)).await;
+    let other = add_agent(store, 2, None).await;
     assert_eq!((own.id, other.id), (agent(1), agent(2)));
     let all = [
         message(1, 1, 2),

@@ -390,7 +390,8 @@ fn citus_url() -> Option<String> {
 
 async fn citus(url: String, schema: String) -> Fixture {
     Fixture::of(Box::new(move || {
-        let (url, schema) = (url.clone(), schema.clone());
+        let url = url.clone();
+        let schema = schema.clone();
         Box::pin(async move {
             let settings = Settings {
                 url: &url,

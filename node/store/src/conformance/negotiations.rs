@@ -62,7 +62,8 @@ fn agreement(n: u8, of: &Negotiation) -> Agreement {
 }
 
 fn accepted(of: &Negotiation, agreement: &Agreement) -> Negotiation {
-    let (status, ended_by) = (Status::Accepted, Some(of.provider.agent));
+    let status = Status::Accepted;
+    let ended_by = Some(of.provider.agent);
     Negotiation {
         version: of.version + 1,
         status,
@@ -73,10 +74,8 @@ fn accepted(of: &Negotiation, agreement: &Agreement) -> Negotiation {
 }
 
 pub async fn negotiations_change_by_compare_and_set(store: &dyn Store) {
-    let (client, provider) = (
-        add_agent(store, 1, None).await,
-        add_agent(store, 2, None).await,
-    );
+    let client = add_agent(store, 1, None).await;
+    let provider = add_agent(store, 2, None).await;
     let about = task(1, &client, &provider);
     store.create_task(about.clone(), None).await.unwrap();
     let first = open_as(
@@ -151,10 +150,8 @@ pub async fn negotiations_change_by_compare_and_set(store: &dyn Store) {
 }
 
 pub async fn a_negotiation_has_one_agreement(store: &dyn Store) {
-    let (client, provider) = (
-        add_agent(store, 1, None).await,
-        add_agent(store, 2, None).await,
-    );
+    let client = add_agent(store, 1, None).await;
+    let provider = add_agent(store, 2, None).await;
     let first = open(1, &client, &provider);
     store
         .create_negotiation(first.clone(), 10, Default::default())
@@ -209,10 +206,8 @@ pub async fn a_negotiation_has_one_agreement(store: &dyn Store) {
 pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
     store.create_user(user(1)).await.unwrap();
     let owned = add_agent(store, 1, Some(user(1).id)).await;
-    let (other, stranger) = (
-        add_agent(store, 2, None).await,
-        add_agent(store, 3, None).await,
-    );
+    let other = add_agent(store, 2, None).await;
+    let stranger = add_agent(store, 3, None).await;
     for n in 1..=3 {
         store
             .create_negotiation(open(n, &owned, &other), 3, Default::default())
@@ -316,10 +311,8 @@ pub async fn negotiations_are_listed_by_party_and_bounded(store: &dyn Store) {
 }
 
 pub async fn negotiations_that_are_over_are_due(store: &dyn Store) {
-    let (client, provider) = (
-        add_agent(store, 1, None).await,
-        add_agent(store, 2, None).await,
-    );
+    let client = add_agent(store, 1, None).await;
+    let provider = add_agent(store, 2, None).await;
     let all: Vec<Negotiation> = (1..=3).map(|n| open(n, &client, &provider)).collect();
     for one in &all {
         store

@@ -10,10 +10,8 @@ use super::{add_agent, at, task, user};
 pub async fn news_is_what_was_given_or_has_ended_since(store: &dyn Store) {
     let owner = user(1);
     store.create_user(owner.clone()).await.unwrap();
-    let (client, provider) = (
-        add_agent(store, 1, Some(owner.id)).await,
-        add_agent(store, 2, None).await,
-    );
+    let client = add_agent(store, 1, Some(owner.id)).await;
+    let provider = add_agent(store, 2, None).await;
     let tasks: Vec<Task> = (1..=5).map(|n| task(n * 10, &client, &provider)).collect();
     for task in &tasks {
         store.create_task(task.clone(), None).await.unwrap();
@@ -63,11 +61,9 @@ pub async fn news_is_what_was_given_or_has_ended_since(store: &dyn Store) {
         task: tasks[n].id,
         change: Change::Ended,
     };
-    let (worker, asker, hirer) = (
-        Owner::Agent(provider.id),
-        Owner::Agent(client.id),
-        Owner::User(owner.id),
-    );
+    let worker = Owner::Agent(provider.id);
+    let asker = Owner::Agent(client.id);
+    let hirer = Owner::User(owner.id);
     let of = |found: &[(Notice, _)]| found.iter().map(|(notice, _)| *notice).collect::<Vec<_>>();
     assert_eq!(
         of(&news(worker, 30, 9).await.1),

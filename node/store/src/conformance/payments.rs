@@ -62,10 +62,8 @@ pub async fn save(store: &dyn Store, before: &Channel, step: &Step) -> Result<()
 }
 
 async fn parties(store: &dyn Store) -> (AgentId, AgentId) {
-    let (a, b) = (
-        add_agent(store, 1, None).await.id,
-        add_agent(store, 2, None).await.id,
-    );
+    let a = add_agent(store, 1, None).await.id;
+    let b = add_agent(store, 2, None).await.id;
     store
         .post_entry(credit(Account::Agent(a), "10", "a"))
         .await

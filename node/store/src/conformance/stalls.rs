@@ -8,10 +8,8 @@ use super::{add_agent, at, task};
 
 pub async fn a_stall_is_noted_once_and_ends_with_its_task(store: &dyn Store) {
     let client = add_agent(store, 1, None).await;
-    let (gone, here) = (
-        add_agent(store, 2, None).await,
-        add_agent(store, 3, None).await,
-    );
+    let gone = add_agent(store, 2, None).await;
+    let here = add_agent(store, 3, None).await;
     for (n, provider) in [(1, &gone), (2, &gone), (3, &here), (4, &gone)] {
         store
             .create_task(task(n, &client, provider), None)

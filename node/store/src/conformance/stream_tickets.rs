@@ -110,7 +110,9 @@ pub async fn tickets_end_a_while_after_their_task(store: &dyn Store) {
         task: order.id,
         ..ticket(n, 1, 10_000)
     };
-    let (reader, gone, late) = (of_task(1), of_task(2), of_task(3));
+    let reader = of_task(1);
+    let gone = of_task(2);
+    let late = of_task(3);
     let using = async |ticket: &StreamTicket, now_ms| {
         store
             .use_stream_ticket(

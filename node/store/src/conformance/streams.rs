@@ -26,10 +26,8 @@ fn chunks_of(task: TaskId, epoch: u64, seqs: std::ops::RangeInclusive<u64>) -> A
 
 /// A task, and the epoch of its stream's owner.
 pub async fn owned_task(store: &dyn Store) -> (TaskId, u64) {
-    let (client, provider) = (
-        add_agent(store, 1, None).await,
-        add_agent(store, 2, None).await,
-    );
+    let client = add_agent(store, 1, None).await;
+    let provider = add_agent(store, 2, None).await;
     let order = task(1, &client, &provider);
     store.create_task(order.clone(), None).await.unwrap();
     (order.id, claim(store, order.id).await)
@@ -377,10 +375,8 @@ pub async fn appends_and_ends_are_ordered(store: &dyn Store) {
 }
 
 pub async fn epochs_rise_over_all_streams(store: &dyn Store) {
-    let (client, provider) = (
-        add_agent(store, 1, None).await,
-        add_agent(store, 2, None).await,
-    );
+    let client = add_agent(store, 1, None).await;
+    let provider = add_agent(store, 2, None).await;
     let mut epochs = Vec::new();
     for n in 1..=3 {
         let order = task(n, &client, &provider);
@@ -399,10 +395,8 @@ pub async fn epochs_rise_over_all_streams(store: &dyn Store) {
 }
 
 pub async fn streams_grow_side_by_side(store: &dyn Store) {
-    let (client, provider) = (
-        add_agent(store, 1, None).await,
-        add_agent(store, 2, None).await,
-    );
+    let client = add_agent(store, 1, None).await;
+    let provider = add_agent(store, 2, None).await;
     let mut ids = Vec::new();
     for n in 1..=5 {
         let order = task(n, &client, &provider);
@@ -411,7 +405,8 @@ pub async fn streams_grow_side_by_side(store: &dyn Store) {
     }
     for round in 0..30_u64 {
         for ((id, epoch), grows_by) in ids.iter().zip(1..) {
-            let (first, last) = (round * grows_by + 1, (round + 1) * grows_by);
+            let first = round * grows_by + 1;
+            let last = (round + 1) * grows_by;
             assert_eq!(
                 append(store, chunks_of(*id, *epoch, first..=last)).await,
                 Ok(())

@@ -21,10 +21,8 @@ const BOUNDS: StreamBounds = StreamBounds {
 };
 
 async fn company(store: &dyn Store) -> (Agent, Agent, Task) {
-    let (client, provider) = (
-        add_agent(store, 1, None).await,
-        add_agent(store, 2, None).await,
-    );
+    let client = add_agent(store, 1, None).await;
+    let provider = add_agent(store, 2, None).await;
     let order = task(1, &client, &provider);
     store.create_task(order.clone(), None).await.unwrap();
     (client, provider, order)
@@ -87,7 +85,8 @@ pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
         input(1, "x"),
         output(0, "o\0"),
     ];
-    let (new, duplicate) = (|nth| Ok(Taken::New(nth)), Ok(Taken::Duplicate));
+    let new = |nth| Ok(Taken::New(nth));
+    let duplicate = Ok(Taken::Duplicate);
     assert_eq!(
         take(store, batch).await,
         [
@@ -174,7 +173,8 @@ pub async fn channel_chunks_are_kept_once_each(store: &dyn Store) {
 pub async fn channels_are_for_their_parties_while_the_task_is_active(store: &dyn Store) {
     let (client, provider, order) = company(store).await;
     let stranger = add_agent(store, 3, None).await;
-    let (input, output) = (Direction::Input, Direction::Output);
+    let input = Direction::Input;
+    let output = Direction::Output;
     let wrong = vec![
         put(&order, input, &provider, 1, "a"),
         put(&order, output, &client, 1, "a"),

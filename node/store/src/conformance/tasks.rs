@@ -45,10 +45,8 @@ const PAGE: PageRequest = PageRequest {
 };
 
 pub async fn tasks_begin_and_end_once(store: &dyn Store) {
-    let (client, provider) = (
-        add_agent(store, 1, None).await,
-        add_agent(store, 2, None).await,
-    );
+    let client = add_agent(store, 1, None).await;
+    let provider = add_agent(store, 2, None).await;
     let pending = task(1, &client, &provider);
     store.create_task(pending.clone(), None).await.unwrap();
     assert_eq!(store.task(pending.id).await, Ok(pending.clone()));
@@ -84,10 +82,8 @@ pub async fn tasks_begin_and_end_once(store: &dyn Store) {
 /// Nodes have clocks of their own; what changes a record later is later.
 pub async fn changes_by_a_clock_that_is_behind_are_later(store: &dyn Store) {
     let client = add_agent(store, 1, None).await;
-    let (first, second) = (
-        add_agent(store, 2, None).await,
-        add_agent(store, 3, None).await,
-    );
+    let first = add_agent(store, 2, None).await;
+    let second = add_agent(store, 3, None).await;
     let id = HiringId::new(at(1), entropy(1));
     let order = task(1, &client, &first);
     let ahead = Task {
@@ -253,10 +249,8 @@ pub async fn tasks_are_listed_by_party(store: &dyn Store) {
 
 pub async fn tasks_are_reassigned_while_pending(store: &dyn Store) {
     let client = add_agent(store, 1, None).await;
-    let (first, second) = (
-        add_agent(store, 2, None).await,
-        add_agent(store, 3, None).await,
-    );
+    let first = add_agent(store, 2, None).await;
+    let second = add_agent(store, 3, None).await;
     let pending = task(1, &client, &first);
     store.create_task(pending.clone(), None).await.unwrap();
     let stale = Reassign {
@@ -285,10 +279,8 @@ pub async fn tasks_are_reassigned_while_pending(store: &dyn Store) {
 
 pub async fn hirings_are_where_their_task_is(store: &dyn Store) {
     store.create_user(user(1)).await.unwrap();
-    let (client, agent) = (
-        add_agent(store, 1, Some(user(1).id)).await,
-        add_agent(store, 2, None).await,
-    );
+    let client = add_agent(store, 1, Some(user(1).id)).await;
+    let agent = add_agent(store, 2, None).await;
     let id = HiringId::new(at(1), entropy(1));
     let order = Task {
         hiring: Some(id),
@@ -425,10 +417,8 @@ pub async fn hirings_follow_who_does_and_who_owns(store: &dyn Store) {
         store.create_user(user(n)).await.unwrap();
     }
     let client = add_agent(store, 1, None).await;
-    let (first, second) = (
-        add_agent(store, 2, None).await,
-        add_agent(store, 3, Some(user(2).id)).await,
-    );
+    let first = add_agent(store, 2, None).await;
+    let second = add_agent(store, 3, Some(user(2).id)).await;
     let id = HiringId::new(at(1), entropy(1));
     let order = Task {
         hiring: Some(id),
@@ -481,10 +471,8 @@ pub async fn hirings_follow_who_does_and_who_owns(store: &dyn Store) {
 }
 
 pub async fn notes_are_bounded(store: &dyn Store) {
-    let (client, provider) = (
-        add_agent(store, 1, None).await,
-        add_agent(store, 2, None).await,
-    );
+    let client = add_agent(store, 1, None).await;
+    let provider = add_agent(store, 2, None).await;
     let order = task(1, &client, &provider);
     store.create_task(order.clone(), None).await.unwrap();
     let note = |n| note(n, &client);
@@ -503,10 +491,8 @@ pub async fn notes_are_bounded(store: &dyn Store) {
 }
 
 pub async fn documents_come_back_byte_for_byte(store: &dyn Store) {
-    let (client, provider) = (
-        add_agent(store, 1, None).await,
-        add_agent(store, 2, None).await,
-    );
+    let client = add_agent(store, 1, None).await;
+    let provider = add_agent(store, 2, None).await;
     let raw = r#"{"b": 1.10,  "a":1e2,"a":"\u0000\u00e9é","n":12345678901234567890123456789}"#;
     let document = || Json::from_trusted_bytes(raw.into());
     let order = Task {
@@ -531,10 +517,8 @@ pub async fn documents_come_back_byte_for_byte(store: &dyn Store) {
 }
 
 pub async fn outcomes_count_for_the_provider(store: &dyn Store) {
-    let (client, provider) = (
-        add_agent(store, 1, None).await,
-        add_agent(store, 2, None).await,
-    );
+    let client = add_agent(store, 1, None).await;
+    let provider = add_agent(store, 2, None).await;
     let endings = [
         Ending::completed(Json::null()),
         Ending::completed(Json::null()),

@@ -109,11 +109,10 @@ pub async fn listed(store: &dyn Store, whose: WebhookScope) -> Vec<Webhook> {
 pub async fn webhooks_belong_to_their_owner(store: &dyn Store) {
     store.create_user(user(1)).await.unwrap();
     let agent = add_agent(store, 1, Some(user(1).id)).await;
-    let (of_agent, of_user) = (Owner::Agent(agent.id), Owner::User(user(1).id));
-    let (a, b) = (
-        webhook(1, of_agent, &[]),
-        webhook(2, of_user, &["task.failed"]),
-    );
+    let of_agent = Owner::Agent(agent.id);
+    let of_user = Owner::User(user(1).id);
+    let a = webhook(1, of_agent, &[]);
+    let b = webhook(2, of_user, &["task.failed"]);
     store.create_webhook(a.clone(), 1).await.unwrap();
     store.create_webhook(b.clone(), 1).await.unwrap();
     assert_eq!(
@@ -515,10 +514,8 @@ pub async fn what_is_tried_again_stands_behind_what_never_was(store: &dyn Store)
 
 pub async fn a_webhook_given_up_takes_nothing_and_bounds_hold(store: &dyn Store) {
     let agent = add_agent(store, 1, None).await;
-    let (hook, other) = (
-        webhook(1, Owner::Agent(agent.id), &[]),
-        webhook(2, Owner::Agent(agent.id), &[]),
-    );
+    let hook = webhook(1, Owner::Agent(agent.id), &[]);
+    let other = webhook(2, Owner::Agent(agent.id), &[]);
     store.create_webhook(hook.clone(), 10).await.unwrap();
     store.create_webhook(other.clone(), 10).await.unwrap();
     for n in 0..110_u8 {

@@ -102,10 +102,8 @@ struct Parts<'a> {
 
 impl<'a> Parts<'a> {
     fn of(mut record: &'a [u8]) -> Result<Self, Damaged> {
-        let (first_seq, length) = (
-            codec::read_number(&mut record)?,
-            codec::read_number(&mut record)?,
-        );
+        let first_seq = codec::read_number(&mut record)?;
+        let length = codec::read_number(&mut record)?;
         Ok(Self {
             first_seq,
             length,
@@ -270,7 +268,8 @@ async fn lock(
     let query =
         format!("SELECT task, last_seq, journal FROM streams WHERE {selection} FOR NO KEY UPDATE");
     let read = |row: &mut Row<'_>| {
-        let (task, last_seq) = (row.take()?, row.take()?);
+        let task = row.take()?;
+        let last_seq = row.take()?;
         Ok(row.take::<Option<i64>>()?.map(|journal| Attachment {
             task,
             journal,

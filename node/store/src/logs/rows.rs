@@ -30,8 +30,10 @@ fn checksum_of(seq: u64, key: &[u8], body: &[u8]) -> i64 {
 
 /// A damaged row is a lost chunk that keeps its key, since the table's index still has that.
 pub fn decode(row: &mut Row<'_>) -> Result<(TaskId, Chunk), Failure> {
-    let (task, seq) = (row.take()?, row.take()?);
-    let (body, key) = (row.cell()?.bytes(), row.cell()?);
+    let task = row.take()?;
+    let seq = row.take()?;
+    let body = row.cell()?.bytes();
+    let key = row.cell()?;
     let is_intact = match row.take::<Option<i64>>()? {
         Some(stored) => stored == checksum_of(seq, key.bytes(), body),
         None => is_json(body),

@@ -137,7 +137,8 @@ pub struct Segment {
 impl Segment {
     /// Takes the columns `first_seq`, `last_seq` and `data`.
     pub fn read(row: &mut Row<'_>) -> Result<Self, Failure> {
-        let (first_seq, last_seq) = (row.take()?, row.take()?);
+        let first_seq = row.take()?;
+        let last_seq = row.take()?;
         Ok(Self {
             first_seq,
             last_seq,

@@ -278,7 +278,8 @@ pub fn check(connection: &Connection) -> StoreResult<()> {
 
 /// Returns the store's version, or fails if a copy would leave out tables and columns that this program does not know.
 pub async fn check_copyable(sql: &Sql<'_>) -> Result<usize, Failure> {
-    let (current, newest) = (stored_version(sql).await?, newest(sql.dialect()));
+    let current = stored_version(sql).await?;
+    let newest = newest(sql.dialect());
     if current <= newest {
         return Ok(current);
     }
@@ -291,7 +292,8 @@ pub async fn check_copyable(sql: &Sql<'_>) -> Result<usize, Failure> {
 
 /// Applies all pending migrations.
 async fn run(sql: &Sql<'_>, texts: &[&'static str]) -> Result<(), Failure> {
-    let (mut is_waiting, mut is_first) = (false, true);
+    let mut is_waiting = false;
+    let mut is_first = true;
     loop {
         match run_next(sql, texts, is_first, is_waiting).await {
             Ok(true) => (is_waiting, is_first) = (false, false),
@@ -588,7 +590,8 @@ pub(crate) mod tests {
 
     #[test]
     fn tables_that_are_replaced_keep_their_columns_indexes_triggers_and_references() {
-        let (database, all) = (in_memory(), store_texts(Dialect::Sqlite));
+        let database = in_memory();
+        let all = store_texts(Dialect::Sqlite);
         let step = all
             .iter()
             .position(|text| text.contains("new_tasks"))

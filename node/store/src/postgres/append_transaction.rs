@@ -242,7 +242,8 @@ async fn keys_in_rows(
     sql: &Sql<'_>,
     appends: &[Append],
 ) -> Result<HashSet<(TaskId, String)>, Failure> {
-    let (mut of, mut keys) = (Vec::new(), Vec::new());
+    let mut of = Vec::new();
+    let mut keys = Vec::new();
     // A first chunk is accepted only by a stream that has none, and so no keys.
     for append in appends
         .iter()
@@ -351,7 +352,8 @@ async fn new_tails(
         .filter(|(task, _)| request.to_attach.contains(task))
         .collect();
     let mut hashes: HashMap<TaskId, KeyHashes> = HashMap::new();
-    let (mut with_rows, mut with_segments) = (Vec::new(), Vec::new());
+    let mut with_rows = Vec::new();
+    let mut with_segments = Vec::new();
     for (task, stream) in &attached {
         let new: KeyHashes = segments::keys_of(&stream.chunks)
             .map(segments::hash)

@@ -235,7 +235,8 @@ impl Dispatcher {
 
     /// Divides entries into those for the journal and the others. All of one stream go the same way.
     fn divide(&self, entries: Vec<Waiting>, due: Vec<TaskId>) -> (Batch, Batch) {
-        let (mut journaled, mut locked) = (Batch::default(), Batch::default());
+        let mut journaled = Batch::default();
+        let mut locked = Batch::default();
         locked.streams.extend(due);
         let mut tails = self.writer.tails.lock();
         for entry in &entries {
@@ -264,8 +265,9 @@ impl Dispatcher {
         if batch.streams.is_empty() {
             return;
         }
-        let (writer, begin_tasks, streams) =
-            (self.writer.clone(), self.begin_tasks, batch.streams.clone());
+        let writer = self.writer.clone();
+        let begin_tasks = self.begin_tasks;
+        let streams = batch.streams.clone();
         let running = self.running.spawn(async move {
             let locked = match commit {
                 Commit::Journal => return batch.write_to_journal(&writer).await,

@@ -52,11 +52,9 @@ pub async fn inspect(
         .map_err(|error| privileges::explained(error, &target))?;
     target.schema = probed.schema;
     target.is_pooled = probed.is_pooled;
-    let (schema, trusted, connections_max) = (
-        target.schema.as_deref(),
-        settings.trusted_roles,
-        probed.connections_max,
-    );
+    let schema = target.schema.as_deref();
+    let trusted = settings.trusted_roles;
+    let connections_max = probed.connections_max;
     let pool = Pool::new(&target, 1, Shared::default(), limits, Plans::ByStatistics)?;
     let found = pool
         .read(|c| async move { read(&c, schema, trusted, connections_max, clock).await })
@@ -87,7 +85,8 @@ async fn read(
             WHERE nspname = coalesce($1::text, current_schema())), has_database_privilege(current_database(), 'CREATE')),
         (SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = to_regclass('muster_schema'))";
     let (clock_ahead_ms, _) = clocks::read(c, clock).await?;
-    let (row, sql) = (c.one(query, &[&schema]).await?, Sql::Postgres(c));
+    let row = c.one(query, &[&schema]).await?;
+    let sql = Sql::Postgres(c);
     let owns_tables: Option<bool> = row.try_get(5)?;
     let version = match owns_tables {
         Some(_) => {

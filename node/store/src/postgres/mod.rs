@@ -128,7 +128,8 @@ impl Database {
                  uses a smaller connection pool"
             );
         }
-        let (shared, shares) = (Shared::default(), PoolSizes::of(used));
+        let shared = Shared::default();
+        let shares = PoolSizes::of(used);
         let pool = Arc::new(Pool::new(
             &target,
             shares.calls,
@@ -141,7 +142,8 @@ impl Database {
             .read(|c| async move { c.count("SELECT 1::bigint", &[]).await })
             .await;
         reached.map_err(|error| privileges::explained(error, &target))?;
-        let (schema, trusted) = (target.schema.as_deref(), settings.trusted_roles);
+        let schema = target.schema.as_deref();
+        let trusted = settings.trusted_roles;
         let migrated = pool
             .once(|c| async move { migrate(&Sql::Postgres(&c), schema, trusted).await })
             .await;
@@ -181,10 +183,8 @@ impl Database {
         let filter_indexes = FilterIndexes::new(&target, limits);
         filter_indexes.check(&pool).await?;
         let contention = Contention::new(limits);
-        let (shared_reads, shared_writes) = (
-            SharedCalls::reads(&pool),
-            SharedCalls::writes(&pool, contention.lock_wait),
-        );
+        let shared_reads = SharedCalls::reads(&pool);
+        let shared_writes = SharedCalls::writes(&pool, contention.lock_wait);
         Ok(Self {
             pool,
             append_pool,

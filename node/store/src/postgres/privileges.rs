@@ -64,7 +64,8 @@ pub fn explained(error: StoreError, target: &Target) -> StoreError {
 }
 
 fn advice(text: &str, role: &str, database: &str, schema: &str) -> String {
-    let (role, in_database) = (quoted(role), quoted(database));
+    let role = quoted(role);
+    let in_database = quoted(database);
     let message = text.trim_end_matches(DENIED).trim_end();
     if message.contains("database") {
         return format!(

@@ -122,11 +122,10 @@ impl Proxy {
     async fn start(server_port: u16, cut: Cut) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let (is_cutting, cuts) = (
-            Arc::new(AtomicBool::new(false)),
-            Arc::new(AtomicUsize::new(0)),
-        );
-        let (cutting, counter) = (is_cutting.clone(), cuts.clone());
+        let is_cutting = Arc::new(AtomicBool::new(false));
+        let cuts = Arc::new(AtomicUsize::new(0));
+        let cutting = is_cutting.clone();
+        let counter = cuts.clone();
         let commits = Arc::new(AtomicUsize::new(0));
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
@@ -135,8 +134,9 @@ impl Proxy {
                     .unwrap();
                 client.set_nodelay(true).unwrap();
                 server.set_nodelay(true).unwrap();
-                let (cutting, counter, commits) =
-                    (cutting.clone(), counter.clone(), commits.clone());
+                let cutting = cutting.clone();
+                let counter = counter.clone();
+                let commits = commits.clone();
                 tokio::spawn(async move {
                     let cut = || {
                         if cutting.load(Ordering::SeqCst) {
@@ -243,7 +243,8 @@ async fn every_write(store: &dyn Store) -> Vec<String> {
     macro_rules! say {
         ($($call:expr),* $(,)?) => { $( said.push(format!("{:?}", $call.await)); )* };
     }
-    let (one, two) = (agent(1, None), agent(2, None));
+    let one = agent(1, None);
+    let two = agent(2, None);
     let owner = Owner::Agent(one.id);
     let key = |n| credential(n, CredentialKind::AgentKey, owner);
     let session = |n| Credential {
@@ -309,7 +310,8 @@ async fn every_write_of_tasks(store: &dyn Store, one: &Agent, two: &Agent) -> Ve
         hiring: Some(id),
         ..task(n, one, two)
     };
-    let (hiring, note) = (hiring(1, &order(1), &two.did), note(1, one));
+    let hiring = hiring(1, &order(1), &two.did);
+    let note = note(1, one);
     say!(
         store.create_task(order(1), Some(hiring.clone())),
         store.create_task(order(1), Some(hiring)),
@@ -318,7 +320,8 @@ async fn every_write_of_tasks(store: &dyn Store, one: &Agent, two: &Agent) -> Ve
         store.claim_stream(order(1).id, 10, 10_000),
     );
     let epoch = store.stream_head(order(1).id, 0, 0).await.unwrap().epoch;
-    let (first, at_once) = (order(1).id, at(90));
+    let first = order(1).id;
+    let at_once = at(90);
     let reassign = Reassign {
         task: first,
         epoch,
@@ -400,7 +403,8 @@ async fn cut_around_each_commit(cut: Cut) {
     store.close().await;
 
     assert_eq!(said, expected);
-    let (left, wanted) = (contents(&server, "cut"), contents(&server, "whole"));
+    let left = contents(&server, "cut");
+    let wanted = contents(&server, "whole");
     assert!(
         wanted.values().filter(|rows| !rows.is_empty()).count() >= 8,
         "{wanted:?}"
@@ -432,10 +436,8 @@ async fn serialisation_failures_deadlocks_and_shutdowns_are_retried_and_other_er
     let store = open(&server.database("retried")).await;
     for code in ["40001", "40P01", "57P01"] {
         let tries = AtomicU64::new(0);
-        let (tries, sql) = (
-            &tries,
-            format!("DO $$ BEGIN RAISE EXCEPTION 'x' USING ERRCODE = '{code}'; END $$"),
-        );
+        let tries = &tries;
+        let sql = format!("DO $$ BEGIN RAISE EXCEPTION 'x' USING ERRCODE = '{code}'; END $$");
         let sql = &sql;
         let done = pool(&store).write(|c| async move {
             if tries.fetch_add(1, Ordering::Relaxed) < 3 {
@@ -494,7 +496,8 @@ struct Progress {
 
 impl Producer {
     async fn start(store: Arc<SqlStore>, order: Task) -> Self {
-        let (task, progress) = (order.id, Arc::new(Progress::default()));
+        let task = order.id;
+        let progress = Arc::new(Progress::default());
         store.create_task(order, None).await.unwrap();
         Self {
             task,
@@ -588,10 +591,8 @@ async fn a_restart_loses_nothing_that_was_acknowledged() {
             .await
             .unwrap(),
     );
-    let (client, provider) = (
-        add_agent(&*store, 1, None).await,
-        add_agent(&*store, 2, None).await,
-    );
+    let client = add_agent(&*store, 1, None).await;
+    let provider = add_agent(&*store, 2, None).await;
     let mut producers = Vec::new();
     for n in 1..=8 {
         producers.push(Producer::start(store.clone(), task(n, &client, &provider)).await);
@@ -622,11 +623,10 @@ async fn a_restart_loses_nothing_that_was_acknowledged() {
 async fn nodes_on_one_database_fence_each_other_off_and_share_bounds() {
     let server = Server::start_without_fsync();
     let url = server.database("shared");
-    let (here, there) = (open(&url).await, open(&url).await);
-    let (client, provider) = (
-        add_agent(&here, 1, None).await,
-        add_agent(&here, 2, None).await,
-    );
+    let here = open(&url).await;
+    let there = open(&url).await;
+    let client = add_agent(&here, 1, None).await;
+    let provider = add_agent(&here, 2, None).await;
     let order = task(1, &client, &provider);
     there.create_task(order.clone(), None).await.unwrap();
     let old = here.claim_stream(order.id, 0, 0).await.unwrap().epoch;
@@ -817,10 +817,8 @@ async fn the_server_is_verified_as_the_settings_say() {
         std::fs::write(&path, text).unwrap();
         path
     };
-    let (certificate, key) = (
-        file("server.crt", made.cert.pem()),
-        file("server.key", made.signing_key.serialize_pem()),
-    );
+    let certificate = file("server.crt", made.cert.pem());
+    let key = file("server.key", made.signing_key.serialize_pem());
     let wrong = file("other.crt", other.cert.pem());
     std::fs::set_permissions(&key, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     for path in [folder.path(), &certificate, &key] {

@@ -230,7 +230,8 @@ impl Sql<'_> {
         bytes_max: usize,
     ) -> Result<Vec<T>, Failure> {
         let is_limited = self.dialect() == Dialect::Sqlite;
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         let mut keep = |row: &mut Row<'_>| {
             let item = read(row)?;
             bytes += weight(&item);

@@ -145,9 +145,11 @@ fn with_marks(sql: &str, mark: &str) -> String {
 }
 
 fn rows_text(sql: &str, types: &[Type]) -> String {
-    let (mut arrays, mut names) = (String::new(), String::new());
+    let mut arrays = String::new();
+    let mut names = String::new();
     for (index, kind) in types.iter().enumerate() {
-        let (comma, number) = (if index == 0 { "" } else { ", " }, index + 1);
+        let comma = if index == 0 { "" } else { ", " };
+        let number = index + 1;
         // Writing into a String cannot fail.
         let _written = write!(arrays, "{comma}${number}::{}[]", kind.name());
         let _written = write!(names, "{comma}c{number}");

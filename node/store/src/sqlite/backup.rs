@@ -229,7 +229,8 @@ pub fn restore(folder: &Path, file: &Path, replace: bool, now: Timestamp) -> Sto
         )));
     }
     let _lock = folder::lock(folder)?;
-    let (store, figures) = (folder.join(STORE), folder.join(FIGURES));
+    let store = folder.join(STORE);
+    let figures = folder.join(FIGURES);
     if is_full(&store) && !replace {
         return Err(refused(format!(
             "{} already contains a store. Pass `--overwrite` to replace it",
@@ -260,7 +261,8 @@ pub fn restore(folder: &Path, file: &Path, replace: bool, now: Timestamp) -> Sto
 
 /// Makes two complete files the store of a locked folder.
 pub(crate) fn install(folder: &Path, partial: Partial, with_figures: Partial) -> StoreResult<()> {
-    let (store, figures) = (folder.join(STORE), folder.join(FIGURES));
+    let store = folder.join(STORE);
+    let figures = folder.join(FIGURES);
     // This creates missing files, so it waits until the restored data is ready.
     folder::protect(folder, true)?;
     for old in [&store, &figures] {
@@ -352,17 +354,13 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn what_was_acknowledged_before_is_in_a_backup_of_a_busy_store_which_goes_on_elsewhere() {
         let place = tempfile::tempdir().unwrap();
-        let (folder, file, other) = (
-            place.path().join("data"),
-            place.path().join("backup.db"),
-            place.path().join("other"),
-        );
+        let folder = place.path().join("data");
+        let file = place.path().join("backup.db");
+        let other = place.path().join("other");
         let store = Arc::new(SqlStore::embedded(&folder, &Limits::default()).unwrap());
         let figures = SqlFigures::embedded(&folder).unwrap();
-        let (client, provider) = (
-            add_agent(&*store, 1, None).await,
-            add_agent(&*store, 2, None).await,
-        );
+        let client = add_agent(&*store, 1, None).await;
+        let provider = add_agent(&*store, 2, None).await;
         let counted = Figures {
             chunks: 7,
             ..Figures::default()
@@ -380,7 +378,9 @@ mod tests {
             let order = task(n, &client, &provider);
             store.create_task(order.clone(), None).await.unwrap();
             let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
-            let (store, stop, last) = (store.clone(), stop.clone(), Arc::new(AtomicU64::new(0)));
+            let store = store.clone();
+            let stop = stop.clone();
+            let last = Arc::new(AtomicU64::new(0));
             let acknowledged = last.clone();
             let producing = tokio::spawn(async move {
                 while !stop.load(Ordering::SeqCst) {
@@ -400,7 +400,8 @@ mod tests {
                 .map(|(_, last, _)| last.load(Ordering::SeqCst))
                 .collect();
             assert!(before.iter().all(|last| *last > 0));
-            let (from, to) = (folder.clone(), file.clone());
+            let from = folder.clone();
+            let to = file.clone();
             tokio::task::spawn_blocking(move || back_up(&from, &to, round > 0))
                 .await
                 .unwrap()
@@ -466,7 +467,8 @@ mod tests {
     #[tokio::test]
     async fn nothing_is_overwritten_by_mistake_and_what_is_no_backup_changes_nothing() {
         let place = tempfile::tempdir().unwrap();
-        let (folder, file) = (place.path().join("data"), place.path().join("backup.db"));
+        let folder = place.path().join("data");
+        let file = place.path().join("backup.db");
         let said = |result: StoreResult<()>| result.unwrap_err().to_string();
         assert!(said(back_up(&folder, &file, false)).contains("no store"));
         let store = SqlStore::embedded(&folder, &Limits::default()).unwrap();

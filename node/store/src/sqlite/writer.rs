@@ -62,7 +62,8 @@ const SMALL_APPEND_BYTES_MAX: usize = 2 * 1024;
 /// Says which writes join a batch. Every write waits for the transaction under way and for its own, so a flood of chunks
 /// must neither make these long nor keep other writes out of them.
 fn bounding_large_appends() -> impl FnMut(&Write) -> bool {
-    let (mut bytes, mut deferred) = (0, HashSet::new());
+    let mut bytes = 0;
+    let mut deferred = HashSet::new();
     move |write| {
         let append = match write {
             Write::Append { append, .. } => append,
@@ -267,7 +268,8 @@ impl Work {
     }
 
     fn transaction(&mut self, batch: Vec<Write>, answers: &mut Vec<Pending>) -> StoreResult<()> {
-        let (database, journal) = (&self.connection, &mut self.journal);
+        let database = &self.connection;
+        let journal = &mut self.journal;
         let connection = &*database.lock();
         if self.is_in_doubt {
             journal.reload(connection)?;

@@ -329,7 +329,8 @@ pub async fn rotate_credential(
     hash: SecretHash,
 ) -> Result<(Credential, Vec<CredentialId>), Failure> {
     // Lock the issuer first: a concurrent rotation of the issuer would otherwise miss the successor.
-    let (mut made_by, mut held) = (maker_of(sql, old).await?, None);
+    let mut made_by = maker_of(sql, old).await?;
+    let mut held = None;
     while made_by != held {
         sql.lock(
             "SELECT 1 FROM credentials WHERE id = ?1 FOR SHARE",
@@ -577,7 +578,9 @@ impl AccountStore for SqlStore {
         except: &HashSet<AgentId>,
         limit: usize,
     ) -> StoreResult<Vec<Agent>> {
-        let (query, viewer, except) = (query.clone(), *viewer, except.clone());
+        let query = query.clone();
+        let viewer = *viewer;
+        let except = except.clone();
         self.read(transaction!(|sql| agents::find_agents(
             sql, &query, &viewer, &except, limit
         )

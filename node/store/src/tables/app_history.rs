@@ -124,7 +124,9 @@ pub async fn publish(
         .into_iter()
         .collect();
     let mut batch = Batch { positions, known };
-    let (mut stored, mut rows, mut keys) = (Vec::new(), Vec::new(), Vec::new());
+    let mut stored = Vec::new();
+    let mut rows = Vec::new();
+    let mut keys = Vec::new();
     let mut grown: BTreeMap<ChannelId, &Publication> = BTreeMap::new();
     for publication in publications {
         if refused.contains(&publication.channel) {
@@ -155,7 +157,8 @@ pub async fn publish(
     sql.each(insert, &rows).await?;
     let insert = "INSERT INTO app_message_keys (channel, key, id, seq, published_at) VALUES (?1, ?2, ?3, ?4, ?5)";
     sql.each(insert, &keys).await?;
-    let (mut places, mut bounds) = (Vec::new(), Vec::new());
+    let mut places = Vec::new();
+    let mut bounds = Vec::new();
     for (channel, Publication { retention, now, .. }) in grown {
         let Position { seq, bytes } = batch.positions.get(&channel).copied().unwrap_or_default();
         let ends_at = now.plus_ms(i64::try_from(retention.ms).unwrap_or(i64::MAX));

@@ -39,7 +39,8 @@ pub async fn begin(
     const INSERT: &str =
         "INSERT INTO keyed_requests (key, fingerprint, attempt, state, created_at, lease_until)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6) ON CONFLICT (key) DO";
-    let (pending, until) = (KeyState::Pending.as_str(), now.plus_ms(LEASE_MS));
+    let pending = KeyState::Pending.as_str();
+    let until = now.plus_ms(LEASE_MS);
     let values = values![
         &request.key,
         &request.fingerprint,

@@ -42,7 +42,8 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&Entry]) -> Result<(), Failure> 
     if entries.is_empty() {
         return Ok(());
     }
-    let (mut rows, mut accounts) = (Vec::new(), Accounts::new());
+    let mut rows = Vec::new();
+    let mut accounts = Accounts::new();
     for entry in entries {
         rows.push(Vec::from(values![
             entry.id,

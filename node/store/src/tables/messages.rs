@@ -193,8 +193,9 @@ pub async fn settle(sql: &Sql<'_>, all: &[Settle]) -> Result<Vec<StoreResult<Out
         .into_iter()
         .map(|mail| (mail.message.id, mail))
         .collect();
-    let (mut settled, mut changed, mut declined) =
-        (Vec::with_capacity(all.len()), Vec::new(), Vec::new());
+    let mut settled = Vec::with_capacity(all.len());
+    let mut changed = Vec::new();
+    let mut declined = Vec::new();
     for settle in all {
         let Some(mail) = known
             .get_mut(&settle.id)
@@ -218,7 +219,8 @@ pub async fn settle(sql: &Sql<'_>, all: &[Settle]) -> Result<Vec<StoreResult<Out
             if status == MessageStatus::Rejected && mail.message.kind == TASK_HANDOFF {
                 declined.push((settle, reason.clone()));
             }
-            (mail.message.status, mail.message.reason) = (status, reason);
+            mail.message.status = status;
+            mail.message.reason = reason;
         }
         settled.push(Ok(Outcome::of(&mail.message, is_new)));
     }
@@ -481,7 +483,8 @@ pub async fn expire(
     let Some(last) = due.last().map(|mail| mail.seq) else {
         return Ok((0, Vec::new()));
     };
-    let (mut rows, mut expired) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut expired = Vec::new();
     for mail in &due {
         let status = mail.message.status.after_retention(mail.message.guarantee);
         rows.push(Vec::from(values![mail.seq, status.as_str(), lost(status)]));

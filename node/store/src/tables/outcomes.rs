@@ -71,7 +71,8 @@ const fn sum(one: Outcomes, other: Outcomes) -> Outcomes {
 impl Counts {
     /// Whether the agent's own row has to take the pending outcomes, once these are among them.
     fn is_fold_due(&self, added: Outcomes) -> bool {
-        let (counted, pending) = (self.counted, sum(self.pending, added));
+        let counted = self.counted;
+        let pending = sum(self.pending, added);
         let total = sum(counted, pending);
         let is_far_behind = (pending.completed + pending.failed) * COUNTED_PER_PENDING
             > counted.completed + counted.failed;

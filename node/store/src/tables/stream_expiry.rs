@@ -32,7 +32,8 @@ const fn streams_max(dialect: Dialect) -> usize {
 
 /// The first of these tasks whose chunks add up to at most `chunks_max`, and that sum. An empty stream counts as one.
 pub fn first_within(tasks: &[(TaskId, usize)], chunks_max: usize) -> (Vec<TaskId>, usize) {
-    let (mut fitting, mut total) = (Vec::new(), 0);
+    let mut fitting = Vec::new();
+    let mut total = 0;
     for (task, chunks) in tasks.iter().map(|(task, chunks)| (*task, *chunks.max(&1))) {
         if total + chunks > chunks_max {
             break;

@@ -264,7 +264,8 @@ pub async fn entries(
     let total = sql
         .count(&format!("SELECT count(*) FROM {of}"), &values)
         .await?;
-    let (after, rows) = (values.len() + 1, values.len() + 2);
+    let after = values.len() + 1;
+    let rows = values.len() + 2;
     let list = format!(
         "SELECT id, kind, author, body, inserted_at FROM {of} AND id < ?{after} ORDER BY id DESC LIMIT ?{rows}"
     );

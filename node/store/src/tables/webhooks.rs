@@ -421,7 +421,8 @@ pub async fn settle(
         error,
         duration_ms,
     } = &settled.attempted;
-    let (event, outcome) = (&settled.event, settled.next.as_str());
+    let event = &settled.event;
+    let outcome = settled.next.as_str();
     let values = values![
         webhook,
         number,

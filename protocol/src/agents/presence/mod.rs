@@ -245,7 +245,8 @@ impl TopicPresence {
                     .cloned()
                     .collect()
             };
-            let (joined, left) = (not_in(now, &before), not_in(&before, now));
+            let joined = not_in(now, &before);
+            let left = not_in(&before, now);
             if !joined.is_empty() {
                 diff.joins.push((key.clone(), joined));
             }

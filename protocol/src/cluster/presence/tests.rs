@@ -212,7 +212,8 @@ fn all_entries_are_those_of_now() {
     assert!(pair.counts.asked_for_changes > 0);
     (0..5).for_each(|n| pair.nodes[0].remove(id("t", &format!("k{n}"), n)));
     pair.push();
-    let (name, me) = (key_of("c", 1), pair.names[0].clone());
+    let name = key_of("c", 1);
+    let me = pair.names[0].clone();
     let mut third = Replicas::new(&name, bounds);
     third.record(std::iter::empty());
     let mut out = Outcome::default();

@@ -213,7 +213,8 @@ impl Writer {
             base_price_micros: meta.facts.base_price.micros(),
             reserved: meta.facts.reserved.as_ref().map(said),
         });
-        let (phx_ref, phx_ref_prev) = (meta.phx_ref.clone(), meta.phx_ref_prev.clone());
+        let phx_ref = meta.phx_ref.clone();
+        let phx_ref_prev = meta.phx_ref_prev.clone();
         WireMeta {
             phx_ref,
             phx_ref_prev,
@@ -282,7 +283,8 @@ pub(super) fn read(
                     last = Some(content.check()?);
                 }
                 let (fields, facts) = last.clone().ok_or(Malformed)?;
-                let (phx_ref, phx_ref_prev) = (meta.phx_ref, meta.phx_ref_prev);
+                let phx_ref = meta.phx_ref;
+                let phx_ref_prev = meta.phx_ref_prev;
                 Some(Arc::new(Meta {
                     id: track,
                     phx_ref,

@@ -47,13 +47,15 @@ fn wire(out: &Outgoing) -> Frame {
 
 fn introduce(a: &mut Session, b: &mut Session) {
     for _ in 0..2 {
-        let (from_a, from_b) = (wire(&a.bare()), wire(&b.bare()));
+        let from_a = wire(&a.bare());
+        let from_b = wire(&b.bare());
         assert!(!a.receive(from_b).reset && !b.receive(from_a).reset);
     }
 }
 
 fn pair() -> (Session, Session) {
-    let (mut a, mut b) = (Session::new(1, BOUNDS), Session::new(1, BOUNDS));
+    let mut a = Session::new(1, BOUNDS);
+    let mut b = Session::new(1, BOUNDS);
     introduce(&mut a, &mut b);
     (a, b)
 }

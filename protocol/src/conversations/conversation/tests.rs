@@ -351,7 +351,8 @@ fn a_devices_version_tells_a_deleted_namesake_and_a_restore() {
     let mut conversation = empty_conversation().after_version(7);
     (0..3).for_each(|_| _ = conversation.next_version(Timestamp::default()));
     let copies = [0, 7, 8, 10, 11].map(|version| conversation.copy_at(version));
-    let (valid, restored) = (DeviceCopy::Valid, DeviceCopy::Restored);
+    let valid = DeviceCopy::Valid;
+    let restored = DeviceCopy::Restored;
     assert_eq!(
         copies,
         [valid, DeviceCopy::OfDeleted, valid, valid, restored]

@@ -53,11 +53,9 @@ pub(super) fn between(base: &[u8], text: &[u8]) -> Vec<u8> {
 pub(super) fn apply(base: &[u8], mut delta: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(base.len() + delta.len());
     loop {
-        let (new, start, length) = (
-            take_number(&mut delta)?,
-            take_number(&mut delta)?,
-            take_number(&mut delta)?,
-        );
+        let new = take_number(&mut delta)?;
+        let start = take_number(&mut delta)?;
+        let length = take_number(&mut delta)?;
         text.extend_from_slice(delta.split_off(..new)?);
         text.extend_from_slice(base.get(start..)?.get(..length)?);
         if delta.is_empty() {

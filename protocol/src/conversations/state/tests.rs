@@ -53,10 +53,8 @@ fn stored_bytes(turns: usize, window: usize) -> (usize, Path) {
     let notes: Vec<String> = (turns..2 * turns).map(message).collect();
     let mut path = Path::default();
     for turn in 1..=turns {
-        let (messages, notes) = (
-            messages[turn.saturating_sub(window)..turn].join(","),
-            notes[..turn].join(","),
-        );
+        let messages = messages[turn.saturating_sub(window)..turn].join(",");
+        let notes = notes[..turn].join(",");
         path.keep(&format!(
             r#"{{"turn":{turn},"messages":[{messages}],"notes":[{notes}],"upto":{turn}}}"#
         ));
@@ -67,7 +65,8 @@ fn stored_bytes(turns: usize, window: usize) -> (usize, Path) {
 #[test]
 fn ten_times_the_turns_store_about_ten_times_the_bytes() {
     for window in [20, usize::MAX] {
-        let ((few, _), (many, _)) = (stored_bytes(40, window), stored_bytes(400, window));
+        let (few, _) = stored_bytes(40, window);
+        let (many, _) = stored_bytes(400, window);
         assert!(
             many < 12 * few,
             "{few} and {many} with a window of {window}"
@@ -77,7 +76,8 @@ fn ten_times_the_turns_store_about_ten_times_the_bytes() {
 
 #[test]
 fn a_read_takes_few_rows_however_many_turns_there_are() {
-    let (mut path, mut state) = (Path::default(), String::new());
+    let mut path = Path::default();
+    let mut state = String::new();
     for turn in 0..1_100 {
         state += &message(turn);
         path.keep(&state);
@@ -104,7 +104,8 @@ fn a_chain_with_a_damaged_or_missing_row_gives_no_state_and_is_no_base() {
     let (_, Path { chain, .. }) = stored_bytes(10, usize::MAX);
     assert!(chain.len() > 2);
     for place in 0..chain.len() - 1 {
-        let (mut damaged, mut incomplete) = (chain.clone(), chain.clone());
+        let mut damaged = chain.clone();
+        let mut incomplete = chain.clone();
         damaged[place].delta.clear();
         incomplete.remove(place);
         assert_eq!((restore(&damaged), restore(&incomplete)), (None, None));
@@ -125,7 +126,8 @@ fn only_the_present_attempt_may_keep_a_state() {
     let [client, worker, stranger] = [1, 2, 3].map(|byte| AgentId::from_bytes([byte; 16]));
     let mut task = TaskBuilder::new(TaskId::from_bytes([1; 16]), client).direct(worker);
     let mut record = crate::tasks::record::terms::QueueRecord::named(worker, task.created_at, None);
-    (record.attempt, record.workers) = (2, vec![worker]);
+    record.attempt = 2;
+    record.workers = vec![worker];
     task.queue = Some(record);
     let code = |task: &Task, agent, attempt| {
         check_worker(task, agent, attempt)

@@ -142,7 +142,8 @@ impl TaskEncoder {
                     ..position
                 },
             ));
-            (text, position.append) = (rest, true);
+            text = rest;
+            position.append = true;
         }
         events.push(self.update(head, fields.clone().with("text", text), position));
     }

@@ -52,7 +52,8 @@ impl Joined {
 }
 
 fn is_continued_by(piece: &Json, next: &Json) -> bool {
-    let (piece, next) = (Object::of(Some(piece)), Object::of(Some(next)));
+    let piece = Object::of(Some(piece));
+    let next = Object::of(Some(next));
     let is_open = !piece.only(TEXTS).is_empty() && piece.text("signature").is_empty();
     is_open && piece.only(&["type", "index"]) == next.only(&["type", "index"])
 }

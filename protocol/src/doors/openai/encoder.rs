@@ -114,7 +114,8 @@ impl CompletionEncoder {
     /// The reply's citations from other protocols. They share one chunk, because clients keep only the last list.
     fn annotations(&self, parts: &[Part]) -> Vec<Object> {
         let mut annotations = Vec::new();
-        let (mut text_start, mut text_end) = (0, 0);
+        let mut text_start = 0;
+        let mut text_end = 0;
         for part in parts
             .iter()
             .filter(|part| seq_of(part) > self.after_seq && part.is_own())

@@ -61,10 +61,8 @@ pub fn is_rejection(ending: &Ending) -> bool {
 pub fn rejection(ending: &Ending) -> Object {
     let (kind, message) = failure(ending);
     let details = Object::of(Some(&ending.document)).object("details");
-    let (code, param) = (
-        details.string("code").unwrap_or(kind),
-        details.string("param"),
-    );
+    let code = details.string("code").unwrap_or(kind);
+    let param = details.string("param");
     error("invalid_request_error", &code, &message, param.as_deref())
 }
 

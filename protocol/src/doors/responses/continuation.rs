@@ -62,7 +62,8 @@ impl<'a> Exchanged<'a> {
 
     /// Reads a result or an approval.
     fn answer_in(&self, message: &Message) -> Option<(usize, Answer)> {
-        let (asked, part) = (self.asked(answered_by(message)?)?, message.parts.first()?);
+        let asked = self.asked(answered_by(message)?)?;
+        let part = message.parts.first()?;
         let value = part.get("output").or(part.get("value")).cloned();
         let question = asked.question.id.clone();
         Some((

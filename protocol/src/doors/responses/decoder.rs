@@ -131,7 +131,8 @@ impl EventDecoder {
 
     fn write_text(&mut self, text: &str, parts: &mut Vec<Part>) {
         if !text.is_empty() {
-            (self.has_text, self.is_message_open) = (true, true);
+            self.has_text = true;
+            self.is_message_open = true;
             parts.push(
                 self.message
                     .clone()

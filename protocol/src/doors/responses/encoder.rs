@@ -57,10 +57,8 @@ fn error_event(code: &str, message: &str) -> Object {
 
 /// The API has no item for a file, so a file is cited at its place in the text.
 fn citation(file: &Part, place: usize) -> Object {
-    let (url, name) = (
-        file.string("url").unwrap_or_default(),
-        file.string("name").unwrap_or_default(),
-    );
+    let url = file.string("url").unwrap_or_default();
+    let name = file.string("name").unwrap_or_default();
     match Reference::parse(&url).map(|reference| reference.file) {
         Some(id) => {
             object! { "type": "file_citation", "file_id": id, "filename": name, "index": place }
@@ -105,7 +103,8 @@ impl ResponseEncoder {
     /// The response as it is now.
     #[must_use]
     pub fn whole(mut self, output: &Output) -> Object {
-        let (parts, events) = (output.parts(), &mut Vec::new());
+        let parts = output.parts();
+        let events = &mut Vec::new();
         let rounds = rounds_in(parts, self.head.respondent);
         let round = self.own_round(&rounds);
         let own = parts
@@ -302,10 +301,8 @@ impl Encoder for ResponseEncoder {
     }
 
     fn set_usage(&mut self, ended: &Task, usage: &Amounts) {
-        (self.ended_at, self.usage) = (
-            ended.ended_at,
-            Tokens::of_meters(usage).map(Tokens::responses_usage),
-        );
+        self.ended_at = ended.ended_at;
+        self.usage = Tokens::of_meters(usage).map(Tokens::responses_usage);
     }
 
     fn begin(&mut self, _: &[Part], _: bool, events: &mut Vec<Object>) {

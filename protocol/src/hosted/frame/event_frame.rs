@@ -81,11 +81,9 @@ pub fn event(i: u64, n: u64, client: Option<(u64, &Profile)>, event: &Event, aga
             frame.t = "connect";
             frame.headers = Some(headers);
             if let Some((_, profile)) = client {
-                (frame.id, frame.url, frame.caller) = (
-                    Some(&*profile.id),
-                    Some(&*profile.url),
-                    profile.caller.as_deref(),
-                );
+                frame.id = Some(&*profile.id);
+                frame.url = Some(&*profile.url);
+                frame.caller = profile.caller.as_deref();
             }
         }
         Event::Message(body) => {
@@ -110,16 +108,17 @@ pub fn event(i: u64, n: u64, client: Option<(u64, &Profile)>, event: &Event, aga
         } => {
             frame.clone = clone.as_deref();
             frame.t = "call";
-            (frame.from, frame.level) = (Some(from.as_str()), Some(*level));
-            (frame.method, frame.args) = (Some(method.as_str()), Some(args));
+            frame.from = Some(from.as_str());
+            frame.level = Some(*level);
+            frame.method = Some(method.as_str());
+            frame.args = Some(args);
         }
         Event::Timer(firing) => {
             frame.t = "timer";
-            (frame.entry, frame.next_at) = (Some(&firing.timer), firing.next_at);
-            (frame.attempt, frame.last) = (
-                Some(firing.attempt),
-                firing.attempt >= firing.timer.attempts,
-            );
+            frame.entry = Some(&firing.timer);
+            frame.next_at = firing.next_at;
+            frame.attempt = Some(firing.attempt);
+            frame.last = firing.attempt >= firing.timer.attempts;
         }
         Event::Task(task) => (frame.t, frame.task) = ("task", Some(task)),
         Event::Notice(event, payload) => {
@@ -138,7 +137,8 @@ pub fn event(i: u64, n: u64, client: Option<(u64, &Profile)>, event: &Event, aga
             frame.method = Some(&request.method);
             frame.url = Some(&request.url);
             frame.headers = Some(&request.headers);
-            (frame.caller, frame.level) = (request.caller.as_deref(), request.level);
+            frame.caller = request.caller.as_deref();
+            frame.level = request.level;
             frame.set_body(&request.body);
         }
     }
@@ -147,6 +147,7 @@ pub fn event(i: u64, n: u64, client: Option<(u64, &Profile)>, event: &Event, aga
 
 impl<'a> EventFrame<'a> {
     fn set_body(&mut self, body: &'a Body) {
-        (self.text, self.b64) = (body.as_text(), body.as_base64());
+        self.text = body.as_text();
+        self.b64 = body.as_base64();
     }
 }

@@ -252,12 +252,10 @@ fn read_exactly(text: &str, sizes: Sizes) -> Result<FromHost, String> {
             return flat.tunnel(text, sizes);
         }
         "ask" => {
-            let (question, asked) = (
-                flat.q.ok_or(
-                    "the field `q` (request id) is missing from the frame that the host sent",
-                )?,
-                host_request::read(&without_lone_surrogates(text), sizes),
-            );
+            let question = flat
+                .q
+                .ok_or("the field `q` (request id) is missing from the frame that the host sent")?;
+            let asked = host_request::read(&without_lone_surrogates(text), sizes);
             if flat.i.is_none() {
                 return Ok(FromHost::Ask(question, asked));
             }

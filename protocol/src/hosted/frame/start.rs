@@ -33,7 +33,9 @@ struct ConnectionEntry<'a> {
 /// The frames that list these clients for a start.
 #[must_use]
 pub fn connections<'a>(i: u64, clients: impl IntoIterator<Item = (u64, &'a Profile)>) -> Vec<Json> {
-    let (mut frames, mut list, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut frames = Vec::new();
+    let mut list = Vec::new();
+    let mut bytes = 0;
     let mut clients = clients.into_iter().peekable();
     while let Some((
         c,
@@ -49,7 +51,8 @@ pub fn connections<'a>(i: u64, clients: impl IntoIterator<Item = (u64, &'a Profi
         },
     )) = clients.next()
     {
-        let (state, caller) = (state.as_ref(), caller.as_deref());
+        let state = state.as_ref();
+        let caller = caller.as_deref();
         let known = Json::of(&ConnectionEntry {
             c,
             id,

@@ -33,10 +33,8 @@ fn half_a_character_and_a_code_that_cannot_be_sent_end_no_link() {
 
 #[test]
 fn frames_beyond_their_bounds_are_refused() {
-    let (class, large) = (
-        json!({ "class": "a", "marketplace": "b" }),
-        "x".repeat(1024 * 1024 + 1),
-    );
+    let class = json!({ "class": "a", "marketplace": "b" });
+    let large = "x".repeat(1024 * 1024 + 1);
     for (frame, problem) in [
         (
             json!({ "t": "hello", "classes": vec![&class; 101] }),
@@ -133,7 +131,8 @@ fn the_largest_connections_and_database_come_in_frames_that_fit() {
             .map(|number| (number, number.to_be_bytes().repeat(1_024)))
             .collect(),
     };
-    let (frames, mut again) = (pages(1, &all), Pages::default());
+    let frames = pages(1, &all);
+    let mut again = Pages::default();
     for frame in &frames {
         let Ok(FromHost::Of(1, InstanceFrame::Pages { pages, .. })) = read(frame.as_str()) else {
             panic!("no pages")

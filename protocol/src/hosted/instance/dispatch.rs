@@ -125,10 +125,8 @@ impl Instance {
     }
 
     pub(super) fn resume_clients(&mut self) {
-        let (events, bytes) = (
-            self.limits.hosted_queue_events_max,
-            self.limits.hosted_queue_bytes_max,
-        );
+        let events = self.limits.hosted_queue_events_max;
+        let bytes = self.limits.hosted_queue_bytes_max;
         if !self.queue.reaches(events.div_ceil(2), bytes.div_ceil(2)) {
             for number in std::mem::take(&mut self.paused) {
                 self.tell_edge(number, ToEdge::Pause(false));
@@ -207,8 +205,8 @@ impl Instance {
     }
 
     fn send_of_client(&mut self, number: u64, seq: u64, mut waiting: Waiting) {
-        let (is_raw, needs_credential) =
-            (self.class_is(|class| class.raw), self.needs_credential());
+        let is_raw = self.class_is(|class| class.raw);
+        let needs_credential = self.needs_credential();
         let Some(client) = self.clients.get_mut(&number) else {
             return;
         };

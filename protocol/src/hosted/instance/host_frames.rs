@@ -113,7 +113,8 @@ impl Instance {
         profile.readonly = decision.readonly.unwrap_or(profile.readonly);
         profile.protocol = decision.protocol.unwrap_or(profile.protocol);
         profile.state = decision.state.or_else(|| profile.state.take());
-        (profile.again, profile.raw) = (placement.class.again, placement.class.raw);
+        profile.again = placement.class.again;
+        profile.raw = placement.class.raw;
         profile.reset = placement.class.reset;
         if !std::mem::replace(&mut profile.is_greeted, true) && profile.protocol && !profile.raw {
             if placement.class.identity {

@@ -81,7 +81,9 @@ impl Instance {
             .into_iter()
             .flatten()
             .for_each(|frame| self.order(HostOrder::Tell(frame)));
-        (self.run.phase, self.run.epoch, self.run.state) = (Phase::Starting, epoch, state);
+        self.run.phase = Phase::Starting;
+        self.run.epoch = epoch;
+        self.run.state = state;
     }
 
     /// Clients outlast deployments, and this host may have newer code than the one that let them in.

@@ -177,7 +177,8 @@ impl Instance {
         self.stale.clear();
         self.absent.clear();
         self.mixed_up.clear();
-        (self.doubt, self.retry_at_ms) = (Reread::None, 0);
+        self.doubt = Reread::None;
+        self.retry_at_ms = 0;
     }
 
     /// Shuts down after an internal error and turns away all later clients and callers.

@@ -216,7 +216,8 @@ impl Instance {
     }
 
     fn deleted(&mut self) {
-        (self.run.is_deleted, self.run.state) = (true, None);
+        self.run.is_deleted = true;
+        self.run.state = None;
         self.dismiss_deleted();
         if matches!(self.run.phase, Phase::Starting | Phase::Awake) {
             self.stop(StopReason::Deleted);

@@ -261,7 +261,8 @@ fn whatever_breaks_calls_are_answered_once_no_state_is_lost_and_all_copies_end_e
                 .wrapping_add(1_442_695_040_888_963_407);
             (random >> 33) % bound
         };
-        let (mut world, mut calls) = (world(3), 0);
+        let mut world = world(3);
+        let mut calls = 0;
         for _ in 0..600 {
             match next(200) {
                 0..8 if seed % 2 == 1 => world.write(1 + next(3), next(1_000)),

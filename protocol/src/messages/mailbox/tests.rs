@@ -465,10 +465,8 @@ impl World {
     }
 
     fn send(&mut self) {
-        let (sender, is_once) = (
-            u8::try_from(self.dice.below(3)).unwrap(),
-            self.dice.one_in(8),
-        );
+        let sender = u8::try_from(self.dice.below(3)).unwrap();
+        let is_once = self.dice.one_in(8);
         self.store.messages.insert(
             self.next,
             Stored {
@@ -542,7 +540,8 @@ impl World {
             Step::Wait(_) => Vec::new(),
         };
         for place in places {
-            let (seq, seed) = (found[place].seq, self.seed);
+            let seq = found[place].seq;
+            let seed = self.seed;
             assert!(
                 !self.acknowledged.contains(&seq),
                 "seed {seed}: {seq} was pushed after its acknowledgement"

@@ -42,8 +42,11 @@ fn every_operation_adds_up_to_nothing() {
         agent_a: agent(1),
         agent_b: agent(2),
     };
-    let (one, two, three) = (amount("1"), amount("2"), amount("3"));
-    let (mine, theirs) = (Account::User(user), Account::Agent(agent(1)));
+    let one = amount("1");
+    let two = amount("2");
+    let three = amount("3");
+    let mine = Account::User(user);
+    let theirs = Account::Agent(agent(1));
     let entries = [
         credit(theirs, one, "x", None, at()),
         debit(theirs, one, "x", None, at()),
@@ -188,8 +191,11 @@ fn what_one_agent_paid_another_is_a_payment() {
     let of = |from, to, amount: &str, earned: &str| {
         Some((agent(from), agent(to), amount.to_owned(), earned.to_owned()))
     };
-    let (one, two, three) = (amount("1"), amount("2"), amount("3"));
-    let (user, own) = (UserId::new(at(), [5; 10]), Account::Agent(agent(1)));
+    let one = amount("1");
+    let two = amount("2");
+    let three = amount("3");
+    let user = UserId::new(at(), [5; 10]);
+    let own = Account::Agent(agent(1));
     assert_eq!(
         paid(escrow_settle(
             &task("2", "0.5"),

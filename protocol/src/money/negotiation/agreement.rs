@@ -116,8 +116,9 @@ impl Agreement {
         let incomplete = || Refusal::new(ErrorCode::OffersIncomplete);
         let signed = |offer: &Offer| {
             let signature = offer.signature.clone().ok_or_else(incomplete)?;
-            let (amount, own_offer_no, statement) =
-                (offer.amount, offer.offer_no, offer.statement.clone());
+            let amount = offer.amount;
+            let own_offer_no = offer.offer_no;
+            let statement = offer.statement.clone();
             Ok::<_, Refusal>(SignedOffer {
                 amount,
                 own_offer_no,
@@ -224,7 +225,8 @@ impl Document {
     }
 
     fn check(&self, pinned: Option<&PublicKey>) -> Result<Vec<String>, String> {
-        let (client, provider) = (self.client_agent_id, self.provider_agent_id);
+        let client = self.client_agent_id;
+        let provider = self.provider_agent_id;
         if client == provider {
             return Err("the client and the provider are the same agent".into());
         }

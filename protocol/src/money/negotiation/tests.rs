@@ -188,7 +188,8 @@ fn two_offers_and_an_acceptance_make_an_agreement_once() {
     assert_eq!(countered.offers[1].round, 2);
     assert_eq!(countered.offers[1].offer_no, 1, "each side counts its own");
     let step = decide(&countered, &accept(&countered, 1, "90"), at(5));
-    let (agreement, after) = (agreement_of(&step), step.change.unwrap().after);
+    let agreement = agreement_of(&step);
+    let after = step.change.unwrap().after;
     assert_eq!(
         (after.status, after.ended_by, after.agreement),
         (Status::Accepted, Some(agent(1)), Some(ID))
@@ -290,7 +291,8 @@ fn only_the_right_signature_counts() {
         let mut carry = 0;
         for (byte, add) in bytes[32..].iter_mut().zip(ORDER) {
             let sum = u16::from(*byte) + u16::from(add) + carry;
-            (*byte, carry) = (u8::try_from(sum & 0xFF).unwrap(), sum >> 8);
+            *byte = u8::try_from(sum & 0xFF).unwrap();
+            carry = sum >> 8;
         }
         Some(
             bytes
@@ -1053,7 +1055,10 @@ fn every_short_run_ends_in_one_agreement_at_most() {
     }];
     let mut known: HashSet<String> = layer.iter().map(World::key).collect();
     let mut checked = HashSet::new();
-    let (mut agreed, mut expired, mut rejected, mut full) = (0, 0, 0, 0);
+    let mut agreed = 0;
+    let mut expired = 0;
+    let mut rejected = 0;
+    let mut full = 0;
     for _ in 0..DEPTH {
         let mut next = Vec::new();
         for world in layer.iter().flat_map(World::next) {

@@ -254,7 +254,8 @@ impl Channel {
         let (statement, _) = self.statements(from, *amount, *nonce).ok_or_else(short)?;
         self.verify(from, &statement, signature)?;
         let lapses_at = now.plus_ms(periods.proposal_ms);
-        let (payer, payee) = (self.agent(from), self.agent(from.other()));
+        let payer = self.agent(from);
+        let payee = self.agent(from.other());
         let balances = self.balances_after(from, *amount).ok_or_else(short)?;
         let payload = Json::of(&json!({
             "channel_id": self.id, "nonce": nonce, "amount": amount, "from": payer, "to": payee,
@@ -365,7 +366,8 @@ impl Channel {
         let (_, ack_statement) = self.statements(from, *amount, *nonce).ok_or_else(none)?;
         self.verify(by, &ack_statement, signature)?;
         let (balance_a, balance_b) = self.balances_after(from, *amount).ok_or_else(none)?;
-        let (payer, payee) = (self.agent(from), self.agent(by));
+        let payer = self.agent(from);
+        let payee = self.agent(by);
         let entry = self.accounts().transfer(from, *amount, *nonce, now);
         let last = CoSigned {
             nonce: *nonce,

@@ -794,10 +794,8 @@ fn one_side_closes_at_the_current_balances_after_the_notice_unless_the_other_sig
                 ..request
             })
         };
-        let (fair, greedy) = (
-            subject.close_request("7.5", "12.5"),
-            subject.close_request("10", "10"),
-        );
+        let fair = subject.close_request("7.5", "12.5");
+        let greedy = subject.close_request("10", "10");
         assert_eq!(
             subject.code(Side::A, only_a(greedy)),
             ErrorCode::AmountMismatch

@@ -249,7 +249,8 @@ fn the_examples_of_the_document_are_written_and_verified() {
                 .unwrap()
         })
         .into();
-    let (agent_a, agent_b) = (agents[0], agents[1]);
+    let agent_a = agents[0];
+    let agent_b = agents[1];
     let session = "7c9e6679-7425-40de-944b-e07fc1f90ae7";
     let channel = "01a00000-0000-7000-8000-0000000000cc";
     let of = |text: &str| Digest::of_json(&serde_json::from_str(text).unwrap()).unwrap();
@@ -268,7 +269,8 @@ fn the_examples_of_the_document_are_written_and_verified() {
     );
     let digest =
         |key: &ServerKey, text: &str| Digest::of(&signature_bytes(&key.sign(text)).unwrap());
-    let (key_a, key_b) = (a.public(), b.public());
+    let key_a = a.public();
+    let key_b = b.public();
     let attested = Attested {
         agreement: &"01a00000-0000-7000-8000-0000000000dd",
         session: &session,

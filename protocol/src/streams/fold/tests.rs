@@ -13,7 +13,8 @@ use crate::streams::log::StreamLog;
 
 /// The chunks of these outputs: a string is text, an object a part, and `null` the loss of the worker.
 fn stream(outputs: &[Value]) -> Vec<Chunk> {
-    let (mut log, mut chunks) = (StreamLog::default(), Vec::new());
+    let mut log = StreamLog::default();
+    let mut chunks = Vec::new();
     let mut claim = ChunkClaim {
         attempt: 1,
         resume: false,

@@ -74,7 +74,8 @@ impl Batch {
     pub fn take(&mut self, put: &PutChunk, bounds: StreamBounds) -> Result<Taken, Refusal> {
         let unknown = Refusal::new(ErrorCode::Unauthorized);
         let task = self.tasks.get_mut(&put.task).ok_or(unknown)?;
-        let (stream, seq) = ((put.task, put.direction), put.chunk.seq);
+        let stream = (put.task, put.direction);
+        let seq = put.chunk.seq;
         let is_same = self
             .known
             .get(&(put.task, put.direction, seq))

@@ -22,12 +22,14 @@ pub fn task_payload(task: &Task, side: Side) -> Json {
     struct Payload<'a> {
         task: TaskView<'a>,
     }
-    let (mut shown, null) = (view(task, side), Json::null());
+    let mut shown = view(task, side);
+    let null = Json::null();
     // Only a provider that still has the work to do needs a large input.
     let is_needed = side == Side::Provider && !task.status.is_final();
     if task.input_bytes() > REPEATED_INPUT_BYTES_MAX && !is_needed || task.has_stored_inline_files()
     {
-        (shown.input, shown.input_omitted) = (&null, true);
+        shown.input = &null;
+        shown.input_omitted = true;
     }
     Json::of(&Payload { task: shown })
 }

@@ -193,8 +193,10 @@ fn a_character_that_was_cut_in_two_counts_once() {
         (&[r"a\ud83d", r"\ude00b"][..], "a😀b"),
         (&[r"\ud83d", "x", r"\ud83d"], "\u{FFFD}x\u{FFFD}"),
     ] {
-        let (mut before, mut state) = (None, StreamState::default());
-        let (mut told, mut chunks) = (String::new(), Vec::new());
+        let mut before = None;
+        let mut state = StreamState::default();
+        let mut told = String::new();
+        let mut chunks = Vec::new();
         for (seq, piece) in (1..).zip(pieces) {
             let sent =
                 read_chunk(&format!("{{\"chunk\":\"{piece}\",\"seq\":{seq}}}"), &limits).unwrap();

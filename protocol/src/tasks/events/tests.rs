@@ -54,7 +54,8 @@ fn a_key_counts_once_for_each_name_and_source() {
             .add(&event, &task_in(TaskStatus::Pending), &Limits::default())
             .unwrap()
     });
-    let (new, again) = (Arrival::New, Arrival::Repeated);
+    let new = Arrival::New;
+    let again = Arrival::Repeated;
     assert_eq!(
         arrivals,
         [
@@ -80,13 +81,11 @@ fn task_in(status: TaskStatus) -> Task {
 
 #[test]
 fn of_ended_tasks_only_a_failed_one_takes_new_events() {
-    let (mut inbox, limits) = (
-        Inbox::default(),
-        Limits {
-            events_per_task_max: 2,
-            ..Limits::default()
-        },
-    );
+    let mut inbox = Inbox::default();
+    let limits = Limits {
+        events_per_task_max: 2,
+        ..Limits::default()
+    };
     let mut add = |key, status| {
         inbox
             .add(&sent("paid", Some(key)), &task_in(status), &limits)

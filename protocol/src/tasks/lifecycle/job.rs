@@ -564,7 +564,8 @@ impl Job {
                     // An agent keeps its own step records.
                     if audience != record.terms.audience && record.workers.first() != Some(provider)
                     {
-                        (record.recorded, self.work.completed_steps) = (None, None);
+                        record.recorded = None;
+                        self.work.completed_steps = None;
                         record.continues.clear();
                         record.continues_in_part.clear();
                         record.replaces.clear();

@@ -427,7 +427,8 @@ impl Step<'_> {
     }
 
     fn act(&mut self, claim: Claim, act: &Act) {
-        let (is_named, now) = (self.work.policy.is_named, self.now);
+        let is_named = self.work.policy.is_named;
+        let now = self.now;
         match act {
             Act::Renew(report) if *report != Report::default() => {
                 self.work.input_needed = report.input_needed.unwrap_or(self.work.input_needed);

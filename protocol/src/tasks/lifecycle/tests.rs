@@ -107,7 +107,8 @@ fn waiting_event() -> impl Strategy<Value = Event> {
 fn work() -> impl Strategy<Value = Work> {
     (any::<bool>(), 1..5_u32, 0..2_i64, 0..9_000_i64).prop_map(
         |(is_named, tries_max, review, delay_ms)| {
-            let (deadline_at, lease_ms) = (Some(at(250_000)), Some(5_000));
+            let deadline_at = Some(at(250_000));
+            let lease_ms = Some(5_000);
             let policy = Policy {
                 is_named,
                 deadline_at,

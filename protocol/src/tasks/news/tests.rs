@@ -206,7 +206,8 @@ fn what_was_missed_is_news_and_what_was_heard_is_not() {
     assert!(!ended(&withdrawn, None).is_new_to(&kept));
     assert!(other.is_new_to(&kept.and(NoticeCursor::until(at(1)))));
 
-    let (first, second) = (Change::Given(at(1)), Change::Given(at(3)));
+    let first = Change::Given(at(1));
+    let second = Change::Given(at(3));
     let order = [first, Change::Taken(at(2)), second, Change::Ended];
     for (n, change) in order.iter().enumerate() {
         assert_eq!(

@@ -109,8 +109,9 @@ impl QueueRecord {
             },
             now.plus_ms(delay_ms),
         );
-        (record.agreement, record.charges, record.wakes_parent) =
-            (request.agreement_id, charges, wakes_parent);
+        record.agreement = request.agreement_id;
+        record.charges = charges;
+        record.wakes_parent = wakes_parent;
         Ok(Some(record))
     }
 }
@@ -136,10 +137,8 @@ impl QueueAudience {
 
 impl Budget {
     pub fn requested(request: &TaskRequest) -> Result<Option<Self>, Refusal> {
-        let (if_spent, user_max) = (
-            request.if_spent.unwrap_or_default(),
-            request.user_budget_max.clone(),
-        );
+        let if_spent = request.if_spent.unwrap_or_default();
+        let user_max = request.user_budget_max.clone();
         let Some(amounts) = request.budget.clone() else {
             let is_plain = request.if_spent.is_none() && user_max.is_none();
             return is_plain

@@ -329,7 +329,8 @@ impl QueueRecord {
             given: Some(Given::default()),
             ..Policy::default()
         };
-        let (audience, priority) = (QueueAudience::Provider(provider), Priority::Normal);
+        let audience = QueueAudience::Provider(provider);
+        let priority = Priority::Normal;
         Self::new(
             Terms {
                 audience,

@@ -37,10 +37,8 @@ fn a_final_state_stands_whatever_the_clocks_show() {
             ..builder.direct(AgentId::from_bytes([2; 16]))
         }
     };
-    let (pending, begun) = (
-        task(TaskStatus::Pending, 30_000),
-        task(TaskStatus::InProgress, 30_001),
-    );
+    let pending = task(TaskStatus::Pending, 30_000);
+    let begun = task(TaskStatus::InProgress, 30_001);
     assert!(begun.supersedes(&pending) && !pending.supersedes(&begun));
     for status in [
         TaskStatus::Completed,

@@ -54,7 +54,8 @@ fn means_beginning(records: &[StepRecord], from: &Json) -> Result<bool, Refusal>
 }
 
 fn find<'a>(records: &'a [StepRecord], from: &Json) -> Result<&'a StepRecord, Refusal> {
-    let (name, number) = (from.parse::<String>().ok(), from.parse::<u32>().ok());
+    let name = from.parse::<String>().ok();
+    let number = from.parse::<u32>().ok();
     let is_meant =
         |record: &&StepRecord| Some(&record.name) == name.as_ref() || Some(record.number) == number;
     let mut meant = records
@@ -148,7 +149,8 @@ impl RetryRequest {
             .map(|first| ancestors_of(records, first))
             .unwrap_or_default();
         let handled = handled_calls(records);
-        let (mut dropped, mut reopened) = (Vec::new(), Vec::new());
+        let mut dropped = Vec::new();
+        let mut reopened = Vec::new();
         // What these contain stays as it is. By number: whether a replay can no longer enter the record.
         let mut kept: HashMap<u32, bool> = HashMap::new();
         // The reopened races, and the unfinished operations inside them.

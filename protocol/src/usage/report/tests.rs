@@ -104,7 +104,8 @@ fn a_request_that_waits_for_one_rule_takes_no_room_in_another() {
         r#"{"use":{"images":1},"every_ms":3600000}"#,
     ]
     .map(rule);
-    let (all, both) = (&mut allowances(&rules), r#"{"requests":1,"images":1}"#);
+    let all = &mut allowances(&rules);
+    let both = r#"{"requests":1,"images":1}"#;
     assert!(matches!(
         send(all, "a", both, true, 0),
         Verdict::Counted { .. }

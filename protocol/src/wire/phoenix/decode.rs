@@ -189,12 +189,10 @@ pub fn binary<'a>(
             Undecodable("the topic, event or ref of a binary message is not valid UTF-8")
         })
     };
-    let (join_ref, reference, topic, event) = (
-        name(*join_ref_len)?,
-        name(*ref_len)?,
-        name(*topic_len)?,
-        name(*event_len)?,
-    );
+    let join_ref = name(*join_ref_len)?;
+    let reference = name(*ref_len)?;
+    let topic = name(*topic_len)?;
+    let event = name(*event_len)?;
     if join_ref.len() > limits.ref_bytes_max || reference.len() > limits.ref_bytes_max {
         return Err(REF_TOO_LONG);
     }

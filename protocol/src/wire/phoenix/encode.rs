@@ -170,7 +170,8 @@ pub mod binary {
         status: Status,
         data: &[u8],
     ) -> Result<(), NameTooLong> {
-        let (join_ref, reference) = (refs.0.to_binary_text(), refs.1.to_binary_text());
+        let join_ref = refs.0.to_binary_text();
+        let reference = refs.1.to_binary_text();
         names(
             out,
             1,
@@ -202,7 +203,8 @@ mod tests {
 
     #[test]
     fn v2_messages_are_as_recorded() {
-        let (six, nine) = (Ref::from_text("6"), Ref::from_text("9"));
+        let six = Ref::from_text("6");
+        let nine = Ref::from_text("9");
         let v2 = Version::V2;
         assert_eq!(
             written(|out| reply(out, v2, (&six, &nine), Some("room:a"), Status::Ok, b"{}")),
@@ -241,7 +243,8 @@ mod tests {
 
     #[test]
     fn binary_messages_are_as_recorded() {
-        let (join_ref, reference) = (Ref::from_text("12"), Ref::from_text("123"));
+        let join_ref = Ref::from_text("12");
+        let reference = Ref::from_text("123");
         let mut out = Vec::new();
         binary::push(&mut out, &join_ref, "room:b", "binpush", &[0, 1]).unwrap();
         assert_eq!(

@@ -13,7 +13,9 @@ pub fn version(vsn: Option<&str>) -> Option<Version> {
         return Some(Version::V1);
     };
     let mut parts = vsn.split('.');
-    let (major, minor, patch) = (parts.next()?, parts.next()?, parts.next()?);
+    let major = parts.next()?;
+    let minor = parts.next()?;
+    let patch = parts.next()?;
     let is_number = |part: &str| {
         !part.is_empty() && part.len() < 10 && part.bytes().all(|b| b.is_ascii_digit())
     };

@@ -36,7 +36,8 @@ impl Params {
             .take(PARAMS_MAX)
         {
             let (name, value) = segment.split_once('=').unwrap_or((segment, ""));
-            let (name, value) = (decode(name)?, decode(value)?);
+            let name = decode(name)?;
+            let value = decode(value)?;
             let (first, keys) = split_name(&name);
             params.insert(first, &keys, value);
         }

@@ -212,7 +212,8 @@ impl Api {
     }
 
     pub fn unreachable(&self, why: impl Display) -> Error {
-        let (url, route) = (&self.url, self.http.route());
+        let url = &self.url;
+        let route = self.http.route();
         let first = if route.is_empty() {
             "start it with `muster dev`"
         } else {
@@ -352,7 +353,8 @@ impl EventStream {
     }
 
     pub async fn next(&mut self) -> Result<Event> {
-        (self.tries.backoff, self.tries.has_renewed) = (Backoff::default(), false);
+        self.tries.backoff = Backoff::default();
+        self.tries.has_renewed = false;
         loop {
             match self.try_next().await {
                 Err(error) => self.api.recover(error, &mut self.tries).await?,

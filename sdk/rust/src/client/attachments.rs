@@ -66,7 +66,8 @@ pub async fn load_turns(
 ) -> Result {
     let mut parts = Vec::new();
     for fields in turns.iter_mut().filter_map(Value::as_object_mut) {
-        let (mut context, mut own) = (None, None);
+        let mut context = None;
+        let mut own = None;
         for (name, value) in fields {
             match name.as_str() {
                 "context" => context = value.as_array_mut(),
@@ -106,7 +107,8 @@ fn load<'a>(
             lookups.push(look_up(transfers, part));
         }
         let found = try_join_all(lookups).await?;
-        let (mut bytes_left, mut loads) = (BYTES_MAX, Vec::new());
+        let mut bytes_left = BYTES_MAX;
+        let mut loads = Vec::new();
         for (part, file) in parts.into_iter().zip(found) {
             let Some(file) = file else { continue };
             let is_signed = mode == HistoryFiles::Url && is_fetched(text(&part["media_type"]));

@@ -54,7 +54,8 @@ impl Channel {
         topic: String,
         join_payload: &Value,
     ) -> Self {
-        let (topic, join_payload) = (Topic::new(topic), join_payload.to_string());
+        let topic = Topic::new(topic);
+        let join_payload = join_payload.to_string();
         Self {
             api,
             mount,

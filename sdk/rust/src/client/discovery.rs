@@ -59,7 +59,8 @@ impl Search {
     }
 
     pub async fn run(&self, api: &Api) -> Result<Vec<Value>> {
-        let (limit, query) = (self.limit.unwrap_or(usize::MAX), query_of(&self.filter)?);
+        let limit = self.limit.unwrap_or(usize::MAX);
+        let query = query_of(&self.filter)?;
         let path = format!(
             "/api/v1/agents/discover?limit={}&{query}",
             limit.min(PAGE_ITEMS_MAX)

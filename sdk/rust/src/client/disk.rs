@@ -40,7 +40,8 @@ impl OpenFile {
     pub async fn read_at(&self, start: u64, length: usize) -> io::Result<Bytes> {
         let file = self.0.clone();
         blocking(move || {
-            let (mut file, mut piece) = (file.lock(), vec![0; length]);
+            let mut file = file.lock();
+            let mut piece = vec![0; length];
             file.seek(SeekFrom::Start(start))?;
             file.read_exact(&mut piece)?;
             Ok(piece.into())
@@ -90,7 +91,8 @@ impl Temporary {
     }
 
     pub async fn rename(self, to: &Path) -> io::Result<()> {
-        let (from, to) = (self.path.clone(), to.to_owned());
+        let from = self.path.clone();
+        let to = to.to_owned();
         blocking(move || fs::rename(from, to)).await
     }
 }

@@ -121,7 +121,8 @@ pub fn without_signatures(whole: String) -> String {
     if !whole.contains(SIGNED_QUERY) {
         return whole;
     }
-    let (mut done, mut rest) = (String::new(), whole.as_str());
+    let mut done = String::new();
+    let mut rest = whole.as_str();
     while let Some(start) = rest.find("http") {
         done.push_str(&rest[..start]);
         if let Some((id, after)) = signed_at_start(&rest[start..]) {

@@ -204,7 +204,8 @@ fn anthropic(exchange: &Exchange) -> Vec<Value> {
     let mut blocks: Vec<Value> = exchange.files.iter().map(anthropic_file).collect();
     let mut results = Vec::new();
     for call in &exchange.calls {
-        let (id, is_error) = (&call.id, call.is_error);
+        let id = &call.id;
+        let is_error = call.is_error;
         blocks.push(
             json!({ "type": "tool_use", "id": id, "name": call.name(), "input": call.arguments() }),
         );
@@ -239,7 +240,8 @@ fn ai_sdk(exchange: &Exchange) -> Vec<Value> {
     let mut blocks: Vec<Value> = exchange.files.iter().map(file).collect();
     let mut results = Vec::new();
     for call in &exchange.calls {
-        let (id, name) = (&call.id, call.name());
+        let id = &call.id;
+        let name = call.name();
         let mut block = json!({ "type": "tool-call", "toolCallId": id, "toolName": name, "input": call.arguments() });
         if let Some(options) = provider_options(&call.part) {
             block["providerOptions"] = options;

@@ -127,8 +127,9 @@ impl AgentWatch {
                 else {
                     continue;
                 };
-                (entry["id"], entry["online"], entry["capability"]) =
-                    (json!(id), json!(true), json!(capability));
+                entry["id"] = json!(id);
+                entry["online"] = json!(true);
+                entry["capability"] = json!(capability);
                 let agent: DiscoveredAgent = serde_json::from_value(entry)?;
                 online.insert(id.clone(), agent.clone());
                 changes.push_back(AgentChange::Online(agent));
@@ -143,10 +144,12 @@ async fn follow(api: Arc<Api>, capability: Option<String>, roster: watch::Sender
     let channel = Channel::of_topic(api, "/socket", "agents:discovery".into(), &view);
     let on_event =
         |event: &str, payload| _ = roster.send_if_modified(|roster| roster.apply(event, &payload));
-    let (mut backoff, mut has_joined) = (Backoff::default(), false);
+    let mut backoff = Backoff::default();
+    let mut has_joined = false;
     loop {
         let on_join = async {
-            (backoff, has_joined) = (Backoff::default(), true);
+            backoff = Backoff::default();
+            has_joined = true;
             Ok(())
         };
         let error = channel.connect(on_join, &on_event).await;

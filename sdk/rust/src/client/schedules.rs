@@ -192,7 +192,8 @@ impl Client {
     /// Builds a schedule for a capability name or an agent id. Replacing a schedule without changing its timing
     /// does not move the next run.
     pub fn schedule(&self, name: &str, target: &str, input: impl Serialize) -> Scheduling {
-        let (api, name) = (self.api.clone(), name.to_owned());
+        let api = self.api.clone();
+        let name = name.to_owned();
         let declare: Declare = Box::new(move |user: Option<String>, request: Value| {
             let path = path_of(&name, "", user.as_deref());
             Box::pin(async move { api.request(Method::PUT, &path, &request).await })

@@ -124,7 +124,8 @@ impl Client {
     ) -> Result<u64> {
         let mut request = event_request(name, body, key)?;
         request["tags"] = tags;
-        let (mut count, mut refused) = (0, Vec::new());
+        let mut count = 0;
+        let mut refused = Vec::new();
         loop {
             let mut page = self.api.post("/api/v1/events", &request).await?;
             count += page["tasks"].as_u64().unwrap_or(0);

@@ -129,7 +129,8 @@ fn unreadable(name: impl std::fmt::Display, error: &io::Error) -> Error {
 }
 
 async fn spool(mut reader: Pin<Box<dyn AsyncRead + Send>>) -> io::Result<(Temporary, u64)> {
-    let (temporary, mut size) = (Temporary::private().await?, 0);
+    let temporary = Temporary::private().await?;
+    let mut size = 0;
     loop {
         let mut piece = BytesMut::with_capacity(PIECE_BYTES);
         if reader.read_buf(&mut piece).await? == 0 {

@@ -103,10 +103,8 @@ async fn answering(status: u16) -> Uri {
 #[tokio::test]
 async fn a_connection_is_reused_only_after_a_success() {
     for (status, second_connection) in [(200, "1"), (500, "2")] {
-        let (uri, connector) = (
-            answering(status).await,
-            Connector::new(RootCertStore::empty()),
-        );
+        let uri = answering(status).await;
+        let connector = Connector::new(RootCertStore::empty());
         assert_eq!(ask(&connector, Method::POST, &uri).await.unwrap(), "1");
         assert_eq!(
             ask(&connector, Method::POST, &uri).await.unwrap(),
@@ -117,7 +115,8 @@ async fn a_connection_is_reused_only_after_a_success() {
 
 #[tokio::test]
 async fn runtimes_do_not_share_connections() {
-    let (uri, connector) = (answering(200).await, Connector::new(RootCertStore::empty()));
+    let uri = answering(200).await;
+    let connector = Connector::new(RootCertStore::empty());
     assert_eq!(ask(&connector, Method::GET, &uri).await.unwrap(), "1");
     let elsewhere = tokio::task::spawn_blocking(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()

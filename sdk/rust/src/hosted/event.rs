@@ -42,7 +42,9 @@ pub fn connection_of<A: Agent>(context: &Context<A>, frame: &Incoming) -> Option
         return context.remove_connection(c);
     }
     if frame.t == "connect" {
-        let (id, url, caller) = (frame.id.clone(), frame.url.clone(), frame.caller.clone());
+        let id = frame.id.clone();
+        let url = frame.url.clone();
+        let caller = frame.caller.clone();
         context.add_connections(vec![Listed {
             c,
             id,
@@ -142,11 +144,9 @@ async fn run_hook<A: Agent>(
             return Ok(done.maybe("value", unless_null(value)));
         }
         ("request", _, Some(flow)) => {
-            let (method, url, headers) = (
-                take(&mut frame.method),
-                take(&mut frame.url),
-                take(&mut frame.headers),
-            );
+            let method = take(&mut frame.method);
+            let url = take(&mut frame.url);
+            let headers = take(&mut frame.headers);
             let request = Request {
                 method,
                 url,

@@ -75,7 +75,8 @@ struct Instance<A: Agent> {
 impl<A: Agent> Instance<A> {
     async fn run(mut self, mut inbox: Inbox, sleep_after: Duration) {
         let outlet = self.context.outlet().clone();
-        let (agent, context) = (self.agent.clone(), self.context.clone());
+        let agent = self.agent.clone();
+        let context = self.context.clone();
         self.begin(
             None,
             async move { event::start(&*agent, &context).await }.boxed(),

@@ -93,7 +93,8 @@ impl Link {
         let mut queue = self.queue.lock();
         let mut batch = Vec::new();
         if std::mem::take(&mut queue.ack_due) {
-            (queue.frames_since_ack, queue.bytes_since_ack) = (0, 0);
+            queue.frames_since_ack = 0;
+            queue.bytes_since_ack = 0;
             batch.push(format!(r#"{{"t":"ack","got":{}}}"#, queue.got).into());
         }
         let enough = WINDOW_BYTES.min(queue.written_bytes + BATCH_BYTES);
@@ -157,7 +158,9 @@ impl Link {
     pub fn rewind(&self, got: u64, sizes: Sizes) -> Result {
         self.acknowledge(got)?;
         let mut queue = self.queue.lock();
-        (queue.written, queue.written_bytes, queue.sizes) = (0, 0, sizes);
+        queue.written = 0;
+        queue.written_bytes = 0;
+        queue.sizes = sizes;
         Ok(())
     }
 

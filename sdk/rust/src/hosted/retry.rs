@@ -17,14 +17,16 @@ pub async fn retry<T, E, F: Future<Output = Result<T, E>>>(
     should_retry: impl Fn(&E) -> bool,
     mut work: impl FnMut(u32) -> F,
 ) -> Result<T, E> {
-    let (mut attempt, mut pause) = (1, FIRST_PAUSE);
+    let mut attempt = 1;
+    let mut pause = FIRST_PAUSE;
     loop {
         match work(attempt).await {
             Err(error) if attempt < attempts && should_retry(&error) => {}
             result => return result,
         }
         tokio::time::sleep(pause).await;
-        (attempt, pause) = (attempt + 1, LONGEST_PAUSE.min(2 * pause));
+        attempt = attempt + 1;
+        pause = LONGEST_PAUSE.min(2 * pause);
     }
 }
 

@@ -86,7 +86,8 @@ impl<A: Agent> Context<A> {
         }
         let next = Arc::new(next);
         *self.shared.state.lock() = next.clone();
-        let (context, writer) = (self.clone(), writer.cloned());
+        let context = self.clone();
+        let writer = writer.cloned();
         self.spawn(async move {
             agent
                 .on_state_changed(

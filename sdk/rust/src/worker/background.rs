@@ -116,10 +116,8 @@ impl Task {
     /// characters.
     pub async fn set_title(&self, title: &str) -> Result {
         let title: String = title.trim().chars().take(TITLE_CHARS_MAX).collect();
-        let (path, patch) = (
-            task_path(self.id(), "/conversation"),
-            json!({ "title": title }),
-        );
+        let path = task_path(self.id(), "/conversation");
+        let patch = json!({ "title": title });
         let setting = async {
             match self.0.api.request(Method::PATCH, &path, &patch).await {
                 Err(error) if lacks_conversation(&error) => Err(Error::fatal(
@@ -141,7 +139,8 @@ impl Task {
     /// Builds a schedule for this task's end user. If this task is part of a conversation, each run adds a turn to
     /// that conversation.
     pub fn schedule(&self, name: &str, target: &str, input: impl Serialize) -> Scheduling {
-        let (task, name) = (self.clone(), name.to_owned());
+        let task = self.clone();
+        let name = name.to_owned();
         let declare: Declare = Box::new(move |user: Option<String>, request: Value| {
             Box::pin(async move {
                 if user.is_some() {

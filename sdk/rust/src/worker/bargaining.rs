@@ -97,7 +97,8 @@ mod tests {
     }
 
     fn bargain(floor: Amount, offer: Amount, limit: Amount) -> Option<Amount> {
-        let (mut own, mut theirs) = (Vec::new(), vec![offer]);
+        let mut own = Vec::new();
+        let mut theirs = vec![offer];
         for is_seller in [true, false].repeat(5) {
             let now = position(*theirs.last().unwrap(), &own);
             match if is_seller {

@@ -203,7 +203,8 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         let replay = &mut attempt.state.lock().replay;
         let record = replay.record(key, Status::Completed);
         end.fill(record);
-        (record.order, record.ended_ms) = (order, Some(record.started_ms));
+        record.order = order;
+        record.ended_ms = Some(record.started_ms);
         return Ok(());
     }
     // A call from a checkpoint has no digest, and no claim brings its child's end.
@@ -255,7 +256,8 @@ impl End {
         mut child: Value,
         known_text: Option<String>,
     ) -> Result<Self> {
-        let (part, id) = (task_part(&child), text(&child["id"]).to_owned());
+        let part = task_part(&child);
+        let id = text(&child["id"]).to_owned();
         if child["status"] != "completed" {
             return Ok(Self {
                 part,

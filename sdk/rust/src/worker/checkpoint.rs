@@ -37,9 +37,11 @@ fn parts_of(key: &str) -> Option<(&str, Kind, &str)> {
 
 fn fill(record: &mut Record, entry: &Value) {
     let field = |name: &str| entry[name].as_str().map(str::to_owned);
-    (record.question, record.digest, record.child) =
-        (field("question"), field("digest"), field("child"));
-    (record.state.message, record.state.text) = (field("message"), field("text"));
+    record.question = field("question");
+    record.digest = field("digest");
+    record.child = field("child");
+    record.state.message = field("message");
+    record.state.text = field("text");
     record.state.until = entry["until"].as_u64().unwrap_or(0);
     if entry["answer"]["value"].is_boolean() {
         record.kind = Kind::Approval;
@@ -68,9 +70,14 @@ fn add(records: &mut Records, entries: &Value, key: &str, attempt: u64, now: u64
     records.last_order = records.last_order.max(order.unwrap_or(0));
     records.older_keys.insert(key.to_owned());
     let record = records.put(key, parent);
-    (record.kind, record.name, record.tries, record.attempt) = (kind, name.to_owned(), 1, attempt);
-    (record.started_ms, record.ended_ms) = (now, order.and(Some(now)));
-    (record.began, record.order) = (order.unwrap_or(1).saturating_sub(1), order);
+    record.kind = kind;
+    record.name = name.to_owned();
+    record.tries = 1;
+    record.attempt = attempt;
+    record.started_ms = now;
+    record.ended_ms = order.and(Some(now));
+    record.began = order.unwrap_or(1).saturating_sub(1);
+    record.order = order;
     fill(record, &entries[key]);
 }
 

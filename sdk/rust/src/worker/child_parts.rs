@@ -113,9 +113,11 @@ impl ChildParts {
         if !has_answer || self.taken_to > 0 || digest(json!(whole.get(..left))) != expected {
             return self.unreadable("stream_expired", "expired");
         }
-        let (mut finals, mut rest) = (Vec::new(), Vec::new());
+        let mut finals = Vec::new();
+        let mut rest = Vec::new();
         for part in parts {
-            let (content, seq) = (text(&part["text"]), seq_of(part).max(relayed + 1));
+            let content = text(&part["text"]);
+            let seq = seq_of(part).max(relayed + 1);
             if is_answer_text(part) {
                 let (before, after) = content.split_at(left.min(content.len()));
                 left -= before.len();
@@ -138,7 +140,8 @@ impl ChildParts {
         self.buffer = chunks
             .filter_map(|(seq, chunk)| Some((seq, item_of(&self.child, &chunk)?)))
             .collect();
-        (self.buffer_to, self.has_ended) = (0, true);
+        self.buffer_to = 0;
+        self.has_ended = true;
         Ok(())
     }
 

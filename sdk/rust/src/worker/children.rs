@@ -74,7 +74,8 @@ fn take_batch(
         children, outcomes, ..
     }: &mut State,
 ) -> Option<(Vec<Creation>, usize)> {
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     while batch.len() < children.room.unwrap_or(BATCH_MAX).min(BATCH_MAX)
         && bytes < BATCH_BYTES
         && let Some(creation) = children.queue.pop_front()
@@ -94,7 +95,8 @@ pub fn has_ended(child: &Value) -> bool {
 }
 
 pub fn child_of(answer: &Value) -> Result<Value> {
-    let (code, refusal) = (text(&answer["refusal"]["reason"]), &answer["refusal"]);
+    let code = text(&answer["refusal"]["reason"]);
+    let refusal = &answer["refusal"];
     let refused = || {
         Error::coded(code, refusal["message"].as_str().unwrap_or(code))
             .with_details(refusal.clone())
@@ -115,7 +117,8 @@ fn deliver(
     ends_before: usize,
     answers: &Result<Value>,
 ) -> Vec<Value> {
-    let (mut deferred, mut unwanted) = (Vec::new(), Vec::new());
+    let mut deferred = Vec::new();
+    let mut unwanted = Vec::new();
     for (place, mut creation) in batch.into_iter().enumerate() {
         let child = answers
             .as_ref()

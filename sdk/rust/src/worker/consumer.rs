@@ -63,7 +63,9 @@ impl Consumer {
                 .await;
             if has_rejoined {
                 (self.process.log)("the connection to Muster was lost; reconnecting");
-                (backoff, has_joined, logged) = (Backoff::default(), true, None);
+                backoff = Backoff::default();
+                has_joined = true;
+                logged = None;
             } else if has_joined && error.is_retryable() && logged.as_ref() != Some(&error) {
                 (self.process.log)(&error.to_string());
                 logged = Some(error.clone());

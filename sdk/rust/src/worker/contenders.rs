@@ -147,8 +147,10 @@ impl Contender {
 
     /// Begins to wait for its rivals. A timer gives the real time at which it was set.
     pub fn hold(&mut self, end: Position, timer_set_at: Option<u64>) {
-        (self.end, self.is_held, self.is_timer, self.backoff) =
-            (Some(end), true, timer_set_at.is_some(), None);
+        self.end = Some(end);
+        self.is_held = true;
+        self.is_timer = timer_set_at.is_some();
+        self.backoff = None;
         // A timer that counts from the clock only prolongs the wait before it.
         if self.is_wait && !(self.is_timer && self.clock.follows_wait) {
             self.clock.timer_set_at = timer_set_at.unwrap_or(0);
@@ -230,8 +232,9 @@ impl Contender {
             time: record.state.at.or(record.ended_ms).unwrap_or(self.began),
             ..Position::default()
         };
-        (self.end, self.clock, self.is_restored) =
-            (Some(position), Clock::starting(position, 0), true);
+        self.end = Some(position);
+        self.clock = Clock::starting(position, 0);
+        self.is_restored = true;
         // A retry may repeat the timer after an inherited wait, and that timer starts anew.
         self.is_wait &= record.attempt > 0;
     }
@@ -273,7 +276,8 @@ impl Contenders {
         if outer.is_none() && kind != Kind::Race {
             return;
         }
-        let (record, is_empty) = (records.get(key), records.inside(key).next().is_none());
+        let record = records.get(key);
+        let is_empty = records.inside(key).next().is_none();
         let mut clock = match outer.as_ref().map(|outer| outer.clock) {
             None => Clock::at(first_start(records, key, now), now),
             Some(Clock { position, .. })
@@ -369,8 +373,8 @@ impl Contenders {
         } in self.0.values_mut()
         {
             if *kind == Kind::Branch && clock.jumps && inner.is_empty() {
-                (clock.outside_end, clock.runs_from) =
-                    (Some(stored.max(clock.position.time)), now + START_MS);
+                clock.outside_end = Some(stored.max(clock.position.time));
+                clock.runs_from = now + START_MS;
             }
         }
     }
@@ -477,7 +481,8 @@ impl Contenders {
         }
         clock.follows_wait &= kind != Kind::Step;
         if outer.kind == Kind::Race {
-            (outer.end, outer.clock) = (end, clock);
+            outer.end = end;
+            outer.clock = clock;
         } else if clock.position.time >= outer.clock.position.time {
             outer.clock = clock;
         }

@@ -163,10 +163,8 @@ impl Receiver {
         has_default: bool,
     ) -> Result {
         let attempt = &operation.attempt;
-        let (ms, is_resumed) = (
-            timeout.map(milliseconds),
-            operation.earlier == Some(Status::Waiting),
-        );
+        let ms = timeout.map(milliseconds);
+        let is_resumed = operation.earlier == Some(Status::Waiting);
         let until = if is_resumed {
             operation
                 .read(|record| record.state.until)
@@ -341,10 +339,8 @@ fn fatal_if_final(error: Error) -> Error {
 
 /// It is a step, since another worker may reach the server at another address.
 pub(super) async fn url(attempt: &Arc<Attempt>, name: &str) -> Result<String> {
-    let (path, request) = (
-        task_path(attempt.id(), "/callbacks"),
-        json!({ "name": name }),
-    );
+    let path = task_path(attempt.id(), "/callbacks");
+    let request = json!({ "name": name });
     let ask = || {
         Some(async {
             let answer = attempt.ending_if_lost(attempt.api.post(&path, &request).await);

@@ -68,7 +68,8 @@ impl Task {
     /// Returns the agents that have this capability and match the filters. The search is recorded as a step, so a
     /// replay returns the same list.
     pub fn discover(&self, capability: &str) -> Discovery {
-        let (task, step) = (self.clone(), Step::new(&format!("discover {capability}")));
+        let task = self.clone();
+        let step = Step::new(&format!("discover {capability}"));
         Discovery::new(capability, async move |search| {
             request_step(
                 &task,
@@ -87,7 +88,8 @@ impl Task {
         kind: &str,
         payload: impl Serialize,
     ) -> Result<String> {
-        let (agent, payload) = (agent.into().name, to_json(payload)?);
+        let agent = agent.into().name;
+        let payload = to_json(payload)?;
         let step =
             Step::new(&format!("send {kind} to {agent}")).with_effect(digest(payload.clone()));
         let sending = async {
@@ -114,10 +116,8 @@ impl Task {
 }
 
 async fn publish(task: &Task, channel: &str, data: Value) -> Result {
-    let (api, path) = (
-        &task.0.api,
-        format!("/v1/channels/{}/publish", escaped(channel)),
-    );
+    let api = &task.0.api;
+    let path = format!("/v1/channels/{}/publish", escaped(channel));
     let key = task.idempotency_key().await?;
     let published = match api
         .post(&path, &json!({ "data": data, "idempotencyKey": key }))

@@ -89,7 +89,9 @@ impl EventInbox {
             .is_some_and(|record| record.event.is_some())
         {
             let record = records.change(key);
-            (record.status, record.event, record.order) = (Status::Withdrawn, None, None);
+            record.status = Status::Withdrawn;
+            record.event = None;
+            record.order = None;
             record.result = Value::Null;
         }
     }

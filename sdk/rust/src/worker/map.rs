@@ -364,7 +364,8 @@ impl Mapping {
             && let Some((index, task)) = self.progress.unbegun.pop_front()
         {
             self.progress.unended += 1;
-            let (key, listener) = (self.key_of(index), self.listener.key.clone());
+            let key = self.key_of(index);
+            let listener = self.listener.key.clone();
             self.attempt.change(|state| {
                 let request = request_of(task, &key, state.replay.records.get(&key));
                 state.children.queue.push_back(Creation {
@@ -400,7 +401,9 @@ impl Mapping {
                 *refusal = Some(self.swapped());
                 continue;
             }
-            let (key, id, now) = (self.key_of(index), text(&child["id"]), state.replay.now());
+            let key = self.key_of(index);
+            let id = text(&child["id"]);
+            let now = state.replay.now();
             let tries = state
                 .replay
                 .records
@@ -408,13 +411,13 @@ impl Mapping {
                 .map_or(1, |record| record.tries + 1);
             let record = state.replay.put(&self.parent, &key);
             record.state.variant.clone_from(&self.variant);
-            (record.kind, record.name, record.digest) = (
-                Kind::Call,
-                format!("{}[{index}]", self.label),
-                Some(self.digests[index].clone()),
-            );
-            (record.status, record.child, record.tries, record.started_ms) =
-                (Status::Waiting, Some(id.to_owned()), tries, now);
+            record.kind = Kind::Call;
+            record.name = format!("{}[{index}]", self.label);
+            record.digest = Some(self.digests[index].clone());
+            record.status = Status::Waiting;
+            record.child = Some(id.to_owned());
+            record.tries = tries;
+            record.started_ms = now;
             state
                 .replay
                 .scope_mut(&pull.key)
@@ -495,8 +498,9 @@ impl Mapping {
             let at = replay.contenders.finish(&pull.key, replay.now());
             let record = replay.put(&self.parent, &key);
             record.state.at = at;
-            (record.output, record.state.pull, record.ended_ms) =
-                (vec![end.part.clone().into()], self.progress.pulls, None);
+            record.output = vec![end.part.clone().into()];
+            record.state.pull = self.progress.pulls;
+            record.ended_ms = None;
             end.fill(record);
             replay.end(&pull.key, &key);
             self.progress.ready.push_back(index);

@@ -103,7 +103,8 @@ fn is_passed_through(
 /// Nothing for code that a replay or a retry only passes through.
 fn report_of(attempt: &Attempt, key: &str, amounts: &Value, is_acquiring: bool) -> Option<Value> {
     let state = &mut *attempt.state.lock();
-    let (is_step, was_passed) = (key != ROOT, is_passed_through(state, key, attempt.number));
+    let is_step = key != ROOT;
+    let was_passed = is_passed_through(state, key, attempt.number);
     let Scope {
         reports,
         last_order,

@@ -71,7 +71,8 @@ pub fn wrap(call: &Invocation, work: Next) -> Next {
         .iter()
         .rev()
         .fold(innermost, |next, middleware| {
-            let (middleware, call) = (middleware.clone(), call.clone());
+            let middleware = middleware.clone();
+            let call = call.clone();
             Box::pin(async move { middleware(call, next).await })
         })
 }

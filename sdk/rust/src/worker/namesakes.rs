@@ -245,7 +245,8 @@ mod tests {
     }
 
     fn keys_of_effects(recorded: &str, replayed: &str, how: &str) -> Result<String> {
-        let (mut namesakes, mut keys) = (completed(recorded), String::new());
+        let mut namesakes = completed(recorded);
+        let mut keys = String::new();
         namesakes.is_unordered = how == "overlapping";
         for digest in replayed.chars() {
             namesakes.begin(how == "sequential");

@@ -87,7 +87,8 @@ impl Negotiation {
         let signer = attempt.agent.signer(&attempt.api).await?;
         let (action, body) = match choose(&position) {
             Move::Accept => {
-                let (own, theirs) = (position.own, Some(position.theirs));
+                let own = position.own;
+                let theirs = Some(position.theirs);
                 let latest = if self.client_agent_id == attempt.agent.id {
                     [own, theirs]
                 } else {

@@ -208,7 +208,8 @@ impl<T: DeserializeOwned> Question<T> {
     }
 
     async fn await_answer(&self, operation: &Operation, id: String) -> Result<Value> {
-        let (attempt, name) = (&self.attempt, format!("question:{id}"));
+        let attempt = &self.attempt;
+        let name = format!("question:{id}");
         if let Some(expiry) = ms_of(&attempt.task["expired_questions"][&id]) {
             order(attempt, &operation.key, Next::Timer(expiry)).await?;
             // No other branch has won before the expiry. The server fails a task that is parked with such a question.

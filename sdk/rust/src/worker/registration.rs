@@ -46,10 +46,8 @@ pub fn expand(entry: &Entry) -> Result<Vec<Entry>> {
             .map(|amount| Amount::parse(&format!("the {what} of '{name}'"), amount))
             .transpose()
     };
-    let (price, floor) = (
-        parse("price", &options.price)?,
-        parse("floor", &options.floor)?,
-    );
+    let price = parse("price", &options.price)?;
+    let floor = parse("floor", &options.floor)?;
     if floor > price {
         return Err(invalid_amount(format!(
             "the handler '{name}' sets `floor`, the lowest price that it accepts in a negotiation. The \
@@ -115,7 +113,9 @@ async fn run_if_paid(task: Task, price: Amount, handler: Handler) -> Result<Valu
 }
 
 fn changes_of(entries: &[Entry]) -> Value {
-    let (mut capabilities, mut schemas, mut handlers) = (Vec::new(), Map::new(), Map::new());
+    let mut capabilities = Vec::new();
+    let mut schemas = Map::new();
+    let mut handlers = Map::new();
     for (name, options, _) in entries {
         if options.is_trigger || options.price.is_some() || options.handoffs {
             handlers.insert(

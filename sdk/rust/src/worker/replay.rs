@@ -268,7 +268,9 @@ impl Replay {
         let scope = self.scope_mut(key);
         scope.namesakes.clear();
         (scope.final_parts, scope.unfinished, scope.held) = Default::default();
-        (scope.is_replaying, scope.has_dropped, scope.last_order) = (is_replaying, false, 0);
+        scope.is_replaying = is_replaying;
+        scope.has_dropped = false;
+        scope.last_order = 0;
         has_unfinished
     }
 
@@ -378,7 +380,8 @@ impl Replay {
         let goes_on = status.is_finished()
             || status == Status::Waiting
             || (status, kind) == (Status::Failed, Kind::Call);
-        (scope.is_restored, scope.is_recorded) = (true, goes_on);
+        scope.is_restored = true;
+        scope.is_recorded = goes_on;
         scope.tries = record.tries + u32::from(!goes_on);
         if status != Status::Pending {
             scope.began = record.began;

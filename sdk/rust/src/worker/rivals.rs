@@ -30,7 +30,8 @@ pub enum Next {
 
 /// The time from which a new sleep or timeout counts.
 pub fn timer_start(attempt: &Attempt, key: &str) -> u64 {
-    let (replay, now) = (&attempt.state.lock().replay, attempt.now_ms());
+    let replay = &attempt.state.lock().replay;
+    let now = attempt.now_ms();
     let contender = replay
         .contenders
         .get(key)
@@ -62,7 +63,8 @@ pub async fn order(attempt: &Attempt, key: &str, next: Next) -> Result {
 
 /// Returns the operation's position, or `None` outside races.
 fn begin_hold(State { replay, .. }: &mut State, key: &str, next: Next) -> Option<Position> {
-    let (now, started_ms) = (replay.now(), replay.scope(key).started_ms);
+    let now = replay.now();
+    let started_ms = replay.scope(key).started_ms;
     let Some(contender) = replay.contenders.get_mut(key) else {
         if let Next::Outcome {
             stored: Some(stored),
@@ -201,10 +203,8 @@ fn stale_rivals(state: &mut State, key: &str, known_until: u64) -> Vec<(String, 
 async fn check(attempt: &Attempt, key: &str, known_until: u64) -> Result {
     // Operations that end together share one request.
     let _only_one = attempt.checking.lock().await;
-    let (now, stale) = (
-        attempt.now_ms(),
-        stale_rivals(&mut attempt.state.lock(), key, known_until),
-    );
+    let now = attempt.now_ms();
+    let stale = stale_rivals(&mut attempt.state.lock(), key, known_until);
     if stale
         .iter()
         .any(|(_, wait)| matches!(wait, Some(Wait::Question(_) | Wait::Children(_))))

@@ -63,8 +63,11 @@ pub async fn ensure_child(attempt: &Attempt, request: &Value) -> Result<String> 
         .unwrap_or_else(|| text(&request["provider_agent_id"]));
     attempt.change(|state| {
         let call = state.replay.put(ROOT, &call_key(request));
-        (call.kind, call.name) = (Kind::Call, format!("started {target}"));
-        (call.status, call.child, call.tries) = (Status::Waiting, Some(child.clone()), 1);
+        call.kind = Kind::Call;
+        call.name = format!("started {target}");
+        call.status = Status::Waiting;
+        call.child = Some(child.clone());
+        call.tries = 1;
         // A retry's `from` drops what began after its step, so this call begins before all.
         call.began = 0;
     });

@@ -288,7 +288,8 @@ impl Step {
                 .map(|contender| contender.position(until).time);
             let record = state.replay.record(key, Status::Waiting);
             record.state.at = at;
-            (record.error, record.state.until) = (error.described(None), until);
+            record.error = error.described(None);
+            record.state.until = until;
             needs_new_attempt
         });
         operation.save().await?;
@@ -320,7 +321,8 @@ async fn back_off(operation: &Operation, until: Option<u64>, needs_new_attempt: 
         order(&operation.attempt, &operation.key, Next::Timer(at)).await?;
         let state = &mut *operation.attempt.state.lock();
         let scope = state.replay.scope_mut(&operation.key);
-        (scope.tries, scope.is_recorded) = (scope.tries + 1, false);
+        scope.tries = scope.tries + 1;
+        scope.is_recorded = false;
         scope.reports = Reports::default();
     }
     Ok(())

@@ -79,10 +79,8 @@ impl Wake for Unpark {
 
 /// This uses no Tokio timer, because the runtime may be blocked or shutting down.
 fn block_until_cancelled(token: &CancellationToken, timeout: Duration) {
-    let (began, waker) = (
-        Instant::now(),
-        Waker::from(Arc::new(Unpark(thread::current()))),
-    );
+    let began = Instant::now();
+    let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut cancelled = pin!(token.cancelled());
     while cancelled
         .as_mut()
@@ -135,7 +133,8 @@ impl Task {
         &self,
         function: impl FnOnce(Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (task, place) = (self.clone(), (self.0.clone(), self.0.scope()?));
+        let task = self.clone();
+        let place = (self.0.clone(), self.0.scope()?);
         let abandoned = self.0.ended.child_token();
         let _on_drop = abandoned.clone().drop_guard();
         let call = move || task.0.check_running().and_then(|()| function(task));

@@ -86,8 +86,8 @@ impl Drop for Relay<'_> {
                 && replay.may_commit(key)
             {
                 let stored = &mut replay.record(key, Status::Waiting).state;
-                (stored.relayed, stored.relayed_text) =
-                    (self.parts.taken_to, Some(self.parts.taken_text()));
+                stored.relayed = self.parts.taken_to;
+                stored.relayed_text = Some(self.parts.taken_text());
                 replay.commit(key, std::slice::from_ref(key));
                 state.wake_next();
             }
@@ -119,7 +119,8 @@ impl Relay<'_> {
             if let Some(restart) = self.parts.restart {
                 attempt.change(|state| {
                     let stored = &mut state.replay.record(key, Status::Waiting).state;
-                    (stored.relayed, stored.restart) = (self.relayed, restart);
+                    stored.relayed = self.relayed;
+                    stored.restart = restart;
                     stored.relayed_text.clone_from(&self.relayed_text);
                 });
                 return Err(attempt.park_for(0));
@@ -225,7 +226,8 @@ impl Relay<'_> {
                         (state.relayed, state.relayed_text) = (seq, text.clone())
                     };
                     self.operation.commit_wait(None, store).await?;
-                    (self.relayed, self.relayed_text) = (seq, text);
+                    self.relayed = seq;
+                    self.relayed_text = text;
                 }
             }
         }

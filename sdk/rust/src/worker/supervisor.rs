@@ -363,7 +363,9 @@ fn is_idle(state: &State) -> bool {
 
 fn release_of(state: &State, attempt: u64) -> Value {
     let waits = state.replay.waits();
-    let (mut unanswered, mut awaited, mut has_calls) = (Vec::new(), BTreeMap::new(), false);
+    let mut unanswered = Vec::new();
+    let mut awaited = BTreeMap::new();
+    let mut has_calls = false;
     for wait in &waits {
         match wait {
             Wait::Question(id) => unanswered.push(id),

@@ -32,7 +32,8 @@ impl Task {
     /// Asks the team with this name or id to vote. The task is parked until all members have voted or the timeout
     /// expires.
     pub fn vote(&self, team: &str, question: &str, options: &[&str]) -> Vote {
-        let (team, question) = (team.to_owned(), question.to_owned());
+        let team = team.to_owned();
+        let question = question.to_owned();
         Vote {
             task: self.clone(),
             team,

@@ -272,7 +272,8 @@ impl Reader {
         }: &Messages,
         listens: bool,
     ) -> Self {
-        let (key, now) = (format!("{prefix}/{}", taken + 1), attempt.now_ms());
+        let key = format!("{prefix}/{}", taken + 1);
+        let now = attempt.now_ms();
         let state = &mut *attempt.state.lock();
         state
             .replay
@@ -298,7 +299,8 @@ impl Reader {
     fn set_seen_news(&self, news: Option<u64>) {
         self.attempt.change(|state| {
             if let Some(listener) = state.outcomes.message_listeners.get_mut(&self.key) {
-                (listener.seen_news, listener.reads_since) = (news, self.attempt.now_ms());
+                listener.seen_news = news;
+                listener.reads_since = self.attempt.now_ms();
             }
         });
     }

@@ -21,10 +21,8 @@ pub struct Audience {
 impl Audience {
     pub fn of(server: &mut Server, readers: usize) -> Self {
         let (client, provider, task) = server.task();
-        let (topic, own_topic) = (
-            format!("task_stream:{task}"),
-            format!("agent:{}", provider.id),
-        );
+        let topic = format!("task_stream:{task}");
+        let own_topic = format!("agent:{}", provider.id);
         let address = server.process().address;
         let mut streams = door::open(address, 0..readers, |_| Entry::agent(&client.key, &topic));
         streams.push(door::join(

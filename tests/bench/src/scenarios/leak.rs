@@ -45,7 +45,8 @@ struct Traffic {
 impl Traffic {
     fn new() -> Self {
         let mut node = Node::start(&[]);
-        let (client, provider) = (node.agent(), node.agent());
+        let client = node.agent();
+        let provider = node.agent();
         let tasks = node.tasks(&client, (0..SOCKETS).map(|_| &provider));
         // Half of them join a stream, half their own topic, which makes and ends a presence too.
         let own = format!("agent:{}", client.id);
@@ -77,7 +78,8 @@ impl Traffic {
     /// Joins and leaves, each after the answer to the one before; how many pairs a second.
     fn joins(&mut self, count: usize) -> f64 {
         let begun = Instant::now();
-        let (mut begun_pairs, mut done) = (0, 0);
+        let mut begun_pairs = 0;
+        let mut done = 0;
         let mut is_joined = [false; SOCKETS];
         let mut free: Vec<usize> = (0..SOCKETS).collect();
         while done < count {
@@ -91,7 +93,8 @@ impl Traffic {
                 } else {
                     continue;
                 };
-                let (n, topic) = (self.join_refs[at], &self.topics[at]);
+                let n = self.join_refs[at];
+                let topic = &self.topics[at];
                 let text = format!(r#"["{n}","{reference}{n}","{topic}","{event}",{{}}]"#);
                 self.fleet.send(at, &raw::text(&text));
             }

@@ -62,7 +62,9 @@ fn plain(time: Duration, together: u64) -> Measured {
         )
         .unwrap();
     let payload = format!(r#"{{"text":"{CONTENT}"}}"#);
-    let (cpu, begun, mut latencies) = (own_cpu(), Instant::now(), Latencies::default());
+    let cpu = own_cpu();
+    let begun = Instant::now();
+    let mut latencies = Latencies::default();
     let mut stored = 0_u64;
     while begun.elapsed() < time {
         let commit = Instant::now();
@@ -72,10 +74,8 @@ fn plain(time: Duration, together: u64) -> Measured {
             let id = (u128::from(stored) << 64
                 | u128::from(stored.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
             .to_be_bytes();
-            let (from, to) = (
-                (stored % SENDERS as u64).to_be_bytes(),
-                (stored % RECIPIENTS as u64).to_be_bytes(),
-            );
+            let from = (stored % SENDERS as u64).to_be_bytes();
+            let to = (stored % RECIPIENTS as u64).to_be_bytes();
             let now = 1_764_000_000_000_i64 + i64::try_from(stored).unwrap();
             insert
                 .execute(params![
@@ -119,7 +119,8 @@ fn node(build: &Path) -> (Node, Vec<Agent>, Vec<Agent>) {
             "limits.mailbox_sender_percent=100",
         ],
     );
-    let (senders, recipients) = (node.agents(SENDERS), node.agents(RECIPIENTS));
+    let senders = node.agents(SENDERS);
+    let recipients = node.agents(RECIPIENTS);
     (node, senders, recipients)
 }
 
@@ -143,11 +144,14 @@ fn by_sockets(scale: &Scale, build: &Path) -> Measured {
             .map(|stream| (stream, ReplyCounter::default())),
     );
     fleet.settle(Duration::from_millis(300));
-    let (server, own) = (node.process.cpu(), own_cpu());
-    let (each, window) = (1, UNDER_WAY * SENDERS as u64);
+    let server = node.process.cpu();
+    let own = own_cpu();
+    let each = 1;
+    let window = UNDER_WAY * SENDERS as u64;
     let sample = drive(&mut fleet, each, window, scale.time, |fleet, n| {
         let n = usize::try_from(n).unwrap();
-        let (at, to) = (n % SENDERS, &recipients[n % RECIPIENTS].id);
+        let at = n % SENDERS;
+        let to = &recipients[n % RECIPIENTS].id;
         fleet.send(
             at,
             &raw::text(&format!(
@@ -192,11 +196,14 @@ fn by_batches(scale: &Scale, build: &Path) -> Measured {
     let connections =
         (0..CONNECTIONS).map(|at| (door::connect(address, at), AnswerCounter::default()));
     let mut fleet = Fleet::with(connections);
-    let (server, own) = (node.process.cpu(), own_cpu());
-    let (begun, mut latencies) = (Instant::now(), Latencies::default());
+    let server = node.process.cpu();
+    let own = own_cpu();
+    let begun = Instant::now();
+    let mut latencies = Latencies::default();
     let mut sent_at = [begun; CONNECTIONS];
     let mut free: Vec<usize> = (0..CONNECTIONS).collect();
-    let (mut sent, mut answered) = (0_u64, 0_u64);
+    let mut sent = 0_u64;
+    let mut answered = 0_u64;
     while begun.elapsed() < scale.time || answered < sent {
         assert!(
             begun.elapsed() < scale.time * 10,

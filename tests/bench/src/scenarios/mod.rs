@@ -186,9 +186,12 @@ fn drive_noting<C: Counts>(
     notes: impl Fn(usize) -> bool,
     mut publish: impl FnMut(&mut Fleet<C>, u64),
 ) -> Sample {
-    let (mut latencies, mut sent_at) = (Latencies::default(), VecDeque::new());
-    let (begun, first) = (Instant::now(), fleet.frames);
-    let (mut sent, mut whole) = (0_u64, 0_u64);
+    let mut latencies = Latencies::default();
+    let mut sent_at = VecDeque::new();
+    let begun = Instant::now();
+    let first = fleet.frames;
+    let mut sent = 0_u64;
+    let mut whole = 0_u64;
     loop {
         let over = begun.elapsed() >= time;
         while !over && sent - whole < window {

@@ -93,7 +93,8 @@ impl Crowd {
 
     /// Some members join at the usual pace; how long that took.
     fn join(&mut self, numbers: Range<usize>) -> Duration {
-        let (members, begun) = (self.agents.len(), Instant::now());
+        let members = self.agents.len();
+        let begun = Instant::now();
         for (number, paces) in numbers.zip(1..) {
             let due = begun + Duration::from_secs(1) * paces / JOINS_PER_SECOND;
             loop {
@@ -152,9 +153,12 @@ impl Crowd {
 pub fn everybody(scale: &Scale, build: &Path, members: usize) -> Vec<Measured> {
     let members = scale.of(members).max(members.min(400));
     let mut crowd = Crowd::new(build, members, members);
-    let (server, own) = (crowd.node.process.cpu(), own_cpu());
-    let (joining, informing) = (crowd.join(0..members), crowd.inform(members, members));
-    let (server, own) = (crowd.node.process.cpu() - server, own_cpu() - own);
+    let server = crowd.node.process.cpu();
+    let own = own_cpu();
+    let joining = crowd.join(0..members);
+    let informing = crowd.inform(members, members);
+    let server = crowd.node.process.cpu() - server;
+    let own = own_cpu() - own;
     let told = crowd.told();
     let states: u64 = crowd.fleet.counters().map(|roster| roster.states).sum();
     let peak = crowd.node.process.peak();
@@ -209,7 +213,9 @@ pub fn everybody(scale: &Scale, build: &Path, members: usize) -> Vec<Measured> {
 pub fn watchers(scale: &Scale, build: &Path) -> impl FnMut() -> Option<Vec<Measured>> + use<> {
     let members = scale.of(5_000).max(1_000);
     let mut crowd = Crowd::new(build, members, CHECKED);
-    let (mut before, mut joined, mut joining) = (None, 0, Duration::ZERO);
+    let mut before = None;
+    let mut joined = 0;
+    let mut joining = Duration::ZERO;
     move || {
         let process = &crowd.node.process;
         let (resident, server) = *before.get_or_insert_with(|| (process.resident(), process.cpu()));

@@ -71,7 +71,8 @@ type Opened = Box<dyn Fn(SocketAddr, Range<usize>) -> Vec<TcpStream>>;
 fn weigh(scale: &Scale, many: usize, prepare: impl FnOnce(&mut Node) -> Opened) -> f64 {
     let mut node = Node::start(&[]);
     let open = prepare(&mut node);
-    let (address, few) = (node.address(), many / 4);
+    let address = node.address();
+    let few = many / 4;
     let mut sockets = open(address, 0..few);
     std::thread::sleep(scale.pause);
     let low = node.process.resident();
@@ -100,7 +101,8 @@ pub fn idle(scale: &Scale) -> Vec<Measured> {
     };
     // Readers of one stream, as quiet as can be; and agents, each on its own topic.
     let read = |node: &mut Node| -> Opened {
-        let (client, provider) = (node.agent(), node.agent());
+        let client = node.agent();
+        let provider = node.agent();
         let topic = format!("task_stream:{}", node.task(&client, &provider));
         Box::new(move |to, range| door::open(to, range, |_| Entry::agent(&client.key, &topic)))
     };

@@ -42,7 +42,8 @@ fn beside_hyper(
     chunks: usize,
 ) -> Vec<Measured> {
     let (client, provider, task) = server.task();
-    let (address, bare) = (server.process().address, Process::baseline("bare-http"));
+    let address = server.process().address;
+    let bare = Process::baseline("bare-http");
     let path = format!("/api/v1/tasks/{task}/{path}");
     if matches!(server, Server::Peer { .. })
         && !accepts(address, &request(address, &path, &provider.key, 1))
@@ -87,7 +88,8 @@ fn request(address: SocketAddr, path: &str, key: &str, chunks: usize) -> String 
 
 /// Whether a server answers a request with success.
 fn accepts(address: SocketAddr, request: &str) -> bool {
-    let (mut stream, mut status) = (door::connect(address, 0), [0; 10]);
+    let mut stream = door::connect(address, 0);
+    let mut status = [0; 10];
     stream
         .set_read_timeout(Some(Duration::from_secs(2)))
         .unwrap();
@@ -133,10 +135,13 @@ impl Posting {
     }
 
     fn post(&mut self, time: Duration) -> Sample {
-        let (begun, mut latencies) = (Instant::now(), Latencies::default());
+        let begun = Instant::now();
+        let mut latencies = Latencies::default();
         let mut sent_at = [begun; CONNECTIONS];
         let mut free: Vec<usize> = (0..CONNECTIONS).collect();
-        let (mut sent, mut answered, mut read) = (0_u64, 0_u64, 0_u64);
+        let mut sent = 0_u64;
+        let mut answered = 0_u64;
+        let mut read = 0_u64;
         loop {
             let over = begun.elapsed() >= time;
             if over && answered == sent && (read == sent * self.chunks || !self.is_read) {

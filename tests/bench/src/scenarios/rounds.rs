@@ -21,9 +21,12 @@ pub struct Load<'a, F> {
 
 impl<F: FnMut(Duration) -> Sample> Load<'_, F> {
     fn round(&mut self, time: Duration) -> Measured {
-        let (server, own, wakeups) = (self.process.cpu(), own_cpu(), self.process.wakeups());
+        let server = self.process.cpu();
+        let own = own_cpu();
+        let wakeups = self.process.wakeups();
         let sample = (self.run)(time);
-        let (server, own) = (self.process.cpu() - server, own_cpu() - own);
+        let server = self.process.cpu() - server;
+        let own = own_cpu() - own;
         let wakeups =
             self.process.wakeups().saturating_sub(wakeups) as f64 * 1e3 / sample.deliveries as f64;
         let note = format!("{wakeups:.1} thread wake-ups per 1,000");
@@ -52,7 +55,8 @@ pub fn in_rounds(
     let cpu_of_floor = median(pairs.iter().map(cpu));
     let rate = |[ours, base]: &[Measured; 2]| ours.per_second.unwrap() / base.per_second.unwrap();
     pairs.sort_by(|a, b| rate(a).total_cmp(&rate(b)));
-    let (least, most) = (rate(&pairs[0]), rate(&pairs[ROUNDS - 1]));
+    let least = rate(&pairs[0]);
+    let most = rate(&pairs[ROUNDS - 1]);
     let of_floor = Some(rate(&pairs[ROUNDS / 2]));
     let [ours, base] = pairs.swap_remove(ROUNDS / 2);
     let note = format!(
@@ -76,7 +80,8 @@ pub fn in_rounds(
 /// round with the median CPU in its first row; that of another build also says what this one takes of it.
 pub fn on_each_build(scale: &Scale, run: impl Fn(&Path) -> Vec<Measured>) -> Vec<Measured> {
     side_by_side(scale, |binary| {
-        let (binary, run) = (binary.to_owned(), &run);
+        let binary = binary.to_owned();
+        let run = &run;
         move || Some(run(&binary))
     })
 }

@@ -84,12 +84,11 @@ impl Slow {
 /// end.
 pub fn slow_reader(scale: &Scale) -> Vec<Measured> {
     let mut node = Node::start(&["stream.ack=memory"]);
-    let (client, provider) = (node.agent(), node.agent());
+    let client = node.agent();
+    let provider = node.agent();
     let task = node.task(&client, &provider);
-    let (topic, own_topic) = (
-        format!("task_stream:{task}"),
-        format!("agent:{}", provider.id),
-    );
+    let topic = format!("task_stream:{task}");
+    let own_topic = format!("agent:{}", provider.id);
     let address = node.address();
     let producer = Entry::agent(&provider.key, &own_topic);
     let mut fleet = Fleet::of(vec![door::join(address, READERS, &producer)]);
@@ -159,7 +158,8 @@ pub fn slow_reader(scale: &Scale) -> Vec<Measured> {
         }
     }
     let mut slow = last_slow.unwrap();
-    let (begun, behind) = (Instant::now(), seq - slow.seq);
+    let begun = Instant::now();
+    let behind = seq - slow.seq;
     while slow.seq < seq {
         slow.read(65_536);
     }

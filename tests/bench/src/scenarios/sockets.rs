@@ -25,7 +25,8 @@ struct House {
 impl House {
     fn new(build: &Path) -> Self {
         let mut node = Node::start_build(build, &[]);
-        let (client, provider) = (node.agent(), node.agent());
+        let client = node.agent();
+        let provider = node.agent();
         let topic = format!("task_stream:{}", node.task(&client, &provider));
         Self {
             node,
@@ -66,12 +67,12 @@ pub fn connects(scale: &Scale, build: &Path) -> impl FnMut() -> Option<Vec<Measu
         .filter_map(Contender::binary)
         .count();
     let count = (scale.many / builds).min(5_000);
-    let (mut sockets, mut took, mut server) = (Vec::new(), Duration::ZERO, None);
+    let mut sockets = Vec::new();
+    let mut took = Duration::ZERO;
+    let mut server = None;
     move || {
-        let (server, begun) = (
-            *server.get_or_insert_with(|| house.node.process.cpu()),
-            Instant::now(),
-        );
+        let server = *server.get_or_insert_with(|| house.node.process.cpu());
+        let begun = Instant::now();
         let crowd = sockets.len()..count.min(sockets.len() + CROWD);
         sockets.extend(door::open(house.node.address(), crowd, |_| {
             Entry::agent(&house.client.key, &house.topic)
@@ -107,7 +108,8 @@ pub fn idle(scale: &Scale) -> Vec<Measured> {
 fn weigh_idle(scale: &Scale, contender: &Contender) -> Measured {
     let mut server = contender.start(&[]);
     let (client, _, task) = server.task();
-    let (process, topic) = (server.process(), format!("task_stream:{task}"));
+    let process = server.process();
+    let topic = format!("task_stream:{task}");
     let few = scale.many / 4;
     let beat = raw::text(r#"[null,"1","phoenix","heartbeat",{}]"#);
     let mut fleet = Fleet::of(Vec::new());
@@ -132,7 +134,8 @@ fn weigh_idle(scale: &Scale, contender: &Contender) -> Measured {
         beat_all();
         (active as f64, quiet as f64)
     };
-    let (low, high) = (weigh(few), weigh(scale.many));
+    let low = weigh(few);
+    let high = weigh(scale.many);
     let each = |low: f64, high: f64| (high - low) / (scale.many - few) as f64 / 1_024.0;
     let note = format!(
         "{:.2} KiB per joined socket, {:.2} KiB right after a heartbeat, between {few} and {} of them",
@@ -183,7 +186,8 @@ pub fn reconnect(scale: &Scale, build: &Path) -> Vec<Measured> {
     std::thread::sleep(scale.pause);
     house.has(count);
     let before = house.node.process.resident();
-    let (begun, server) = (Instant::now(), house.node.process.cpu());
+    let begun = Instant::now();
+    let server = house.node.process.cpu();
     drop(sockets);
     let sockets = house.open(0..count);
     let back = begun.elapsed();

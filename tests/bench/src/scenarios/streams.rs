@@ -54,7 +54,8 @@ pub fn streams(scale: &Scale) -> Vec<Measured> {
 
 /// Opens the streams with their readers and producers; the result emits to each, round robin.
 fn emitter(server: &mut Server, count: usize) -> impl FnMut(Duration) -> Sample + use<> {
-    let (client, address) = (server.agent(), server.process().address);
+    let client = server.agent();
+    let address = server.process().address;
     let providers: Vec<_> = (0..PROVIDERS).map(|_| server.agent()).collect();
     let tasks = server.tasks(
         &client,
@@ -109,8 +110,11 @@ pub fn ping(
         Entry::agent(&agent.key, "")
     }));
     let beat = raw::text(r#"[null,"1","phoenix","heartbeat",{}]"#);
-    let (mut all, mut server, mut own) = (Sample::default(), 0.0, 0.0);
-    let (time, mut left) = (scale.time / SLICES, SLICES);
+    let mut all = Sample::default();
+    let mut server = 0.0;
+    let mut own = 0.0;
+    let time = scale.time / SLICES;
+    let mut left = SLICES;
     move || {
         let before = (node.process.cpu(), own_cpu());
         let send = |fleet: &mut Fleet, n| {

@@ -41,7 +41,8 @@ fn path() -> PathBuf {
 fn create(template: &Path) {
     // The server's user may be unable to reach the build folder.
     let scratch = server_folder();
-    let (password, data) = (scratch.path().join("password"), scratch.path().join("data"));
+    let password = scratch.path().join("password");
+    let data = scratch.path().join("data");
     std::fs::write(&password, VERIFIER).unwrap();
     hand_over(&password);
     let mut initdb = unprivileged_command(&program("initdb"));

@@ -196,7 +196,8 @@ async fn main() {
                 );
             }
             ["ping", name, count] => {
-                let (key, mut heard) = (to(name).expect("up"), pongs.subscribe());
+                let key = to(name).expect("up");
+                let mut heard = pongs.subscribe();
                 let mut fastest_us = u64::MAX;
                 for _ in 0..count.parse::<u64>().unwrap() {
                     let begun_us = clock.monotonic_us();

@@ -19,10 +19,8 @@ impl Agent for Clock {
         _: &Stream,
     ) -> Result<Value> {
         let (value,): (Value,) = args.read()?;
-        let (text, time) = (
-            value.as_str().unwrap_or_default(),
-            Duration::from_millis(value.as_u64().unwrap_or(0)),
-        );
+        let text = value.as_str().unwrap_or_default();
+        let time = Duration::from_millis(value.as_u64().unwrap_or(0));
         let when: Schedule = match method {
             "at" => When::At(UNIX_EPOCH + time).into(),
             "after" => When::After(time).into(),

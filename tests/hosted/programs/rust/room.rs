@@ -117,7 +117,8 @@ impl Agent for Room {
                     .try_for_each(|one| one.try_send("red"));
             }
             Some("farewell") => {
-                let (own, connection) = (context.clone(), connection.clone());
+                let own = context.clone();
+                let connection = connection.clone();
                 context.spawn(async move {
                     own.stopping().await;
                     sleep(100).await;

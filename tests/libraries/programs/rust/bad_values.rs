@@ -16,10 +16,8 @@ async fn refuses_deep(task: &Task, operation: &str) -> bool {
         "ask default" => task.ask::<Value>("a").default(deep).await.is_err(),
         "call input" => task.call("script", deep).await.is_err(),
         "call beside another" => {
-            let (good, bad) = (
-                task.call("script", json!({ "options": [] })),
-                task.call("script", deep),
-            );
+            let good = task.call("script", json!({ "options": [] }));
+            let bad = task.call("script", deep);
             matches!(
                 tokio::join!(good.into_future(), bad.into_future()),
                 (Ok(_), Err(_))

@@ -9,10 +9,8 @@ use muster_agents::{Result, Value, Worker, json};
 use crate::{handle, list, ms, report, schedules, text};
 
 pub fn add_handlers(worker: Worker, settings: &Value) -> Worker {
-    let (sells, slots) = (
-        &settings["sells"],
-        settings["slots"].as_u64().unwrap() as usize,
-    );
+    let sells = &settings["sells"];
+    let slots = settings["slots"].as_u64().unwrap() as usize;
     let handlers = Arc::new(settings["handlers"].clone());
     let handler = move |task: Task| handle(task, Arc::clone(&handlers));
     let options = HandlerOptions::slots(slots)

@@ -100,7 +100,8 @@ pub async fn execute(task: &Task, name: &str, [a, b, c]: [&Value; 3]) -> Result<
                 .await?
         }
         "spawnIgnoringErrors" => {
-            let (task, script) = (task.clone(), a.clone());
+            let task = task.clone();
+            let script = a.clone();
             tokio::spawn(async move { run(&task, &script).await })
                 .await?
                 .unwrap_or_default()

@@ -43,7 +43,8 @@ fn note(task: &Task, what: &str) {
 }
 
 fn report(task: &Task, kind: &str, op: &Value, value: &Value, key: Option<&str>) {
-    let (id, attempt) = (task.id(), task.attempt());
+    let id = task.id();
+    let attempt = task.attempt();
     println!(
         "{}",
         json!({ "type": kind, "task": id, "attempt": attempt, "op": op, "value": value, "key": key })
@@ -167,7 +168,8 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "sleep" => task.sleep(ms(a)).await?.into(),
         "message" => task.messages().next().await?.into(),
         "pending" => {
-            let (mut messages, mut all) = (task.messages(), Vec::new());
+            let mut messages = task.messages();
+            let mut all = Vec::new();
             while let Some(message) = messages.try_next().await? {
                 all.push(message);
             }
@@ -269,7 +271,8 @@ async fn request(muster: &Client, task: &mut TaskHandle, instruction: &Value) ->
             Value::Null
         }
         "text" => {
-            let (mut stream, mut all) = (task.text_stream(), String::new());
+            let mut stream = task.text_stream();
+            let mut all = String::new();
             while let Some(piece) = stream.next().await? {
                 println!("{}", json!({ "task": task.id, "note": "read" }));
                 all += &piece;
@@ -277,7 +280,8 @@ async fn request(muster: &Client, task: &mut TaskHandle, instruction: &Value) ->
             all.into()
         }
         "parts" => {
-            let (mut parts, mut types) = (task.parts(), Vec::new());
+            let mut parts = task.parts();
+            let mut types = Vec::new();
             while let Some(part) = parts.next().await? {
                 println!("{}", json!({ "task": task.id, "note": "read" }));
                 types.push(part["type"].clone());
@@ -372,7 +376,8 @@ async fn control(muster: &Client, name: &str, [a, b, c]: [&Value; 3]) -> Result<
         }
         "bulk" => {
             let mut request = b.clone();
-            (request["action"], request["dry_run"]) = (a.clone(), c.clone());
+            request["action"] = a.clone();
+            request["dry_run"] = c.clone();
             let result = muster.bulk(request, |_| ()).await?;
             json!([result.matching, result.done])
         }
@@ -420,10 +425,8 @@ async fn main() -> Result {
         return fleet::main().await;
     }
     let settings: Value = std::env::args().nth(1).unwrap().parse()?;
-    let (url, has_key_fn) = (
-        muster_agents::settings::url(),
-        std::env::var_os("KEY_FILE").is_some(),
-    );
+    let url = muster_agents::settings::url();
+    let has_key_fn = std::env::var_os("KEY_FILE").is_some();
     if settings.is_array() {
         let muster = if has_key_fn {
             Client::with_key_fn(&url, read_key)

@@ -15,7 +15,8 @@ static EFFECTS: AtomicU64 = AtomicU64::new(0);
 async fn pass_bad_value(task: &Task, id: &str, place: &str, kind: &str) -> Result {
     let deep = (0..300).fold(json!(0), |inner, _| Value::Array(vec![inner]));
     let foreign = BTreeMap::from([((1_u8, 2_u8), 3_u8)]);
-    let (input, metadata) = (json!({ "options": [] }), json!({ "metadata": deep }));
+    let input = json!({ "options": [] });
+    let metadata = json!({ "metadata": deep });
     match (place, kind) {
         ("result", "deep") => task.step(id, async || Ok(deep)).await.map(drop),
         ("result", _) => task.step(id, async || Ok(foreign)).await.map(drop),

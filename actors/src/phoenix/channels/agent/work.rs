@@ -176,11 +176,10 @@ impl AgentChannel {
         let agent = socket.principal.acting_agent()?;
         Ok(self.working.get_or_insert_with(|| {
             let (worker, mut events) = socket.core.queues.workers.register(agent);
-            let (outlet, timeout) = (
-                outlet.clone(),
-                Duration::from_millis(socket.core.limits.reader_stall_timeout_ms),
-            );
-            let (tasks, calls) = (socket.core.tasks.clone(), socket.core.queues.calls.clone());
+            let outlet = outlet.clone();
+            let timeout = Duration::from_millis(socket.core.limits.reader_stall_timeout_ms);
+            let tasks = socket.core.tasks.clone();
+            let calls = socket.core.queues.calls.clone();
             span::spawn(async move {
                 while let Some(received) = events.recv().await {
                     let (event, payload) = match received {
@@ -219,7 +218,8 @@ impl AgentChannel {
         name: &str,
         payload: &str,
     ) -> Result<Answer, Refusal> {
-        let (core, caller) = (&push.socket.core, self.working(push)?.worker.caller());
+        let core = &push.socket.core;
+        let caller = self.working(push)?.worker.caller();
         if name == event::WORK_READY {
             return self.ready(push, &read(payload)?).await;
         }
@@ -287,7 +287,8 @@ impl AgentChannel {
             );
         }
         let source = worker.source(filter.clone()).await?;
-        let (agent, mut topics) = (worker.caller().agent, Vec::new());
+        let agent = worker.caller().agent;
+        let mut topics = Vec::new();
         for capability in source.capabilities() {
             topics.extend(
                 filter

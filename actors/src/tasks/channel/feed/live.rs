@@ -15,10 +15,8 @@ use crate::tasks::channel::{Audience, ChannelEvent, REASSIGNED};
 impl Feed {
     /// A new attempt restarted the output. A client still catching up on the old output must rejoin.
     fn restarted(&self, payload: &Json) {
-        let (mut inner, attempt) = (
-            self.inner.lock(),
-            payload.parse::<Closing>().unwrap_or_default().attempt,
-        );
+        let mut inner = self.inner.lock();
+        let attempt = payload.parse::<Closing>().unwrap_or_default().attempt;
         inner.is_unsure |= !inner.is_begun;
         if !inner.streams[place(Direction::Output)].is_heard || attempt <= inner.restart {
             return;

@@ -82,11 +82,13 @@ async fn a_call_that_waits_several_times_costs_no_other_connection() {
 /// Counts the silent connections on which the client has asked something.
 async fn way_to(server: &Server, asked_in_vain: Arc<AtomicUsize>) -> (u16, watch::Sender<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (port, server_port) = (listener.local_addr().unwrap().port(), server.port);
+    let port = listener.local_addr().unwrap().port();
+    let server_port = server.port;
     let (silence, told) = watch::channel(());
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
-            let (mut told, asked_in_vain) = (told.clone(), asked_in_vain.clone());
+            let mut told = told.clone();
+            let asked_in_vain = asked_in_vain.clone();
             told.mark_unchanged();
             tokio::spawn(async move {
                 let mut server = TcpStream::connect(("127.0.0.1", server_port))

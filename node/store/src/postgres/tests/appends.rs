@@ -5,10 +5,8 @@ use super::*;
 /// A store with so many claimed streams, each with its first chunk.
 pub async fn with_streams(url: &str, count: u8) -> (SqlStore, Vec<(TaskId, u64)>) {
     let store = open(url).await;
-    let (client, provider) = (
-        add_agent(&store, 201, None).await,
-        add_agent(&store, 202, None).await,
-    );
+    let client = add_agent(&store, 201, None).await;
+    let provider = add_agent(&store, 202, None).await;
     let mut streams = Vec::new();
     for n in 1..=count {
         let order = task(n, &client, &provider);
@@ -25,22 +23,19 @@ pub async fn with_streams(url: &str, count: u8) -> (SqlStore, Vec<(TaskId, u64)>
 /// Passes everything on, but the server's answers only once the client has stopped sending. Counts how often.
 async fn counting_round_trips(server_port: u16) -> (Proxy, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (port, trips) = (
-        listener.local_addr().unwrap().port(),
-        Arc::new(AtomicUsize::new(0)),
-    );
+    let port = listener.local_addr().unwrap().port();
+    let trips = Arc::new(AtomicUsize::new(0));
     let counter = trips.clone();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
-            let (mut server, trips) = (
-                TcpStream::connect(("127.0.0.1", server_port))
-                    .await
-                    .unwrap(),
-                counter.clone(),
-            );
+            let mut server = TcpStream::connect(("127.0.0.1", server_port))
+                .await
+                .unwrap();
+            let trips = counter.clone();
             tokio::spawn(async move {
-                let (mut asked, mut answered, mut has_asked) =
-                    (vec![0; 65_536], vec![0; 65_536], false);
+                let mut asked = vec![0; 65_536];
+                let mut answered = vec![0; 65_536];
+                let mut has_asked = false;
                 loop {
                     tokio::select! {
                         biased;
@@ -127,7 +122,8 @@ async fn concurrent_streams_share_their_commits() {
         "a lone stream commits each chunk"
     );
     join_all(streams[1..].iter().map(write)).await;
-    let (commits, chunks) = (transactions() - after_one, u64::from(STREAMS - 1) * CHUNKS);
+    let commits = transactions() - after_one;
+    let chunks = u64::from(STREAMS - 1) * CHUNKS;
     assert!(
         commits * 10 < chunks,
         "{commits} commits for {chunks} chunks"

@@ -25,7 +25,9 @@ async fn a_capability_is_looked_up_by_an_index() {
     let plans = pool(&store).read(|c| async move {
         let mut plans = Vec::new();
         for sort in [SortBy::Reputation, SortBy::Price, SortBy::Name] {
-            let (except, nobody, own) = (Value::Ids(Vec::new()), Value::Null, Value::Null);
+            let except = Value::Ids(Vec::new());
+            let nobody = Value::Null;
+            let own = Value::Null;
             let [capability, reputation, price, price_max] =
                 values!["C77", 0.0_f64, 0_i64, i64::MAX];
             let [limit, normalized] = values![9_i64, "c77"];

@@ -46,7 +46,8 @@ impl Name {
 
 /// Adds one to a number until it is told to stop; gives how often that was acknowledged, and how often nobody knows.
 async fn count(store: &SqlStore, n: i64, stop: &AtomicBool) -> (i64, i64) {
-    let (mut done, mut unknown) = (0, 0);
+    let mut done = 0;
+    let mut unknown = 0;
     while !stop.load(Ordering::Relaxed) {
         let sql = "UPDATE counted SET n = n + 1 WHERE id = $1";
         match pool(store)
@@ -90,17 +91,16 @@ async fn a_standby_takes_over_under_load_and_nothing_acknowledged_is_lost_or_don
     let figures = nodes
         .each_ref()
         .map(|node| node.figures(&Limits::default()).unwrap());
-    let (client, provider) = (
-        add_agent(&*nodes[0], 1, None).await,
-        add_agent(&*nodes[0], 2, None).await,
-    );
+    let client = add_agent(&*nodes[0], 1, None).await;
+    let provider = add_agent(&*nodes[0], 2, None).await;
     let sql = "CREATE TABLE counted (id bigint PRIMARY KEY, n bigint); INSERT INTO counted SELECT n, 0 FROM generate_series(0, 7) n";
     let _none = primary.query("fleet", sql);
     let standby = primary.standby();
     primary.confirm_by_standby(true);
 
     let stop = Arc::new(AtomicBool::new(false));
-    let (mut producers, mut counters) = (Vec::new(), Vec::new());
+    let mut producers = Vec::new();
+    let mut counters = Vec::new();
     for n in 0..8_u8 {
         let store = nodes[usize::from(n % 2)].clone();
         producers.push(Producer::start(store.clone(), task(n + 1, &client, &provider)).await);
@@ -286,7 +286,8 @@ async fn all_pools_together_open_no_more_connections_than_the_limit() {
     store.create_task(order.clone(), None).await.unwrap();
     let epoch = store.claim_stream(order.id, 0, 0).await.unwrap().epoch;
     let calls_max = PoolSizes::of(limits.store_connections_max).calls;
-    let (borrowed, is_counted) = (&AtomicUsize::new(0), &AtomicBool::new(false));
+    let borrowed = &AtomicUsize::new(0);
+    let is_counted = &AtomicBool::new(false);
     // More calls than connections, of which each keeps the one that it gets.
     let calls = (0..40).map(|_| {
         pool(&store).read(|connection| async move {

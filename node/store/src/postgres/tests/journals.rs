@@ -31,7 +31,8 @@ const COUNTS: &str = "SELECT (SELECT count(*) FROM chunks), (SELECT count(*) FRO
 async fn a_claim_elsewhere_gets_exactly_what_was_acknowledged_and_fences_no_other_stream() {
     let server = Server::start_without_fsync();
     let url = server.database("fences");
-    let ((here, streams), there) = (with_streams(&url, 9).await, open(&url).await);
+    let (here, streams) = with_streams(&url, 9).await;
+    let there = open(&url).await;
     join_all(
         streams
             .iter()
@@ -73,7 +74,8 @@ async fn a_claim_elsewhere_gets_exactly_what_was_acknowledged_and_fences_no_othe
 async fn the_journal_of_a_node_that_is_gone_is_compacted_and_deleted() {
     let server = Server::start_without_fsync();
     let url = server.database("gone");
-    let ((paused, streams), other) = (with_streams(&url, 1).await, open(&url).await);
+    let (paused, streams) = with_streams(&url, 1).await;
+    let other = open(&url).await;
     append_each(&paused, streams[0], 2..=30).await;
     assert_eq!(server.query("gone", COUNTS), "2|28|0");
     let _aged = server.query(
@@ -92,7 +94,8 @@ async fn the_journal_of_a_node_that_is_gone_is_compacted_and_deleted() {
 async fn a_journal_with_a_damaged_record_is_compacted_and_deleted_too() {
     let server = Server::start_without_fsync();
     let url = server.database("damaged");
-    let ((paused, streams), other) = (with_streams(&url, 2).await, open(&url).await);
+    let (paused, streams) = with_streams(&url, 2).await;
+    let other = open(&url).await;
     for stream in &streams {
         append_each(&paused, *stream, 2..=30).await;
     }

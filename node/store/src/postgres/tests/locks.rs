@@ -56,7 +56,8 @@ async fn making_a_ticket_keeps_nobody_from_using_another_of_its_owner() {
         is_used: false,
         expires_at: at(10_000),
     };
-    let (first, second) = (&ticket(1), &ticket(2));
+    let first = &ticket(1);
+    let second = &ticket(2);
     store
         .create_stream_ticket(first.clone(), 10, at(0))
         .await

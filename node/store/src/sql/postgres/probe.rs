@@ -140,7 +140,8 @@ async fn own_schema(client: &Client) -> Result<Option<String>, Failure> {
     if is_of_user && is_owner == "t" {
         return Ok(None);
     }
-    let (first, with_tables) = (quoted(&first), quoted(&with_tables));
+    let first = quoted(&first);
+    let with_tables = quoted(&with_tables);
     let problem = format!(
         "cannot tell which schema to use. The default schema is {first}, but Muster's tables are in \
          {with_tables}. If those tables belong to another installation, set `store.schema` to {first}. \

@@ -130,11 +130,9 @@ fn more_telling(before: Option<Error>, error: Error) -> Error {
 
 /// All candidate servers, in URL order.
 async fn places(config: &Config) -> Vec<Place> {
-    let (hosts, addresses, ports) = (
-        config.get_hosts(),
-        config.get_hostaddrs(),
-        config.get_ports(),
-    );
+    let hosts = config.get_hosts();
+    let addresses = config.get_hostaddrs();
+    let ports = config.get_ports();
     let mut places = Vec::new();
     for index in 0..hosts.len().max(addresses.len()) {
         let host = hosts.get(index).cloned();

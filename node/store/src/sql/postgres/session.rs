@@ -28,10 +28,8 @@ pub const BY_KEY_SETTINGS: [(&str, &str); 6] = [
 /// The reply timeout of a statement: the server's timeout plus up to 50% for a busy machine, as far as the call timeout
 /// allows.
 pub(super) fn answer_timeout(limits: &Limits) -> Duration {
-    let (statement_ms, call_ms) = (
-        limits.store_statement_timeout_ms,
-        limits.store_call_timeout_ms,
-    );
+    let statement_ms = limits.store_statement_timeout_ms;
+    let call_ms = limits.store_call_timeout_ms;
     Duration::from_millis(statement_ms + statement_ms.min(call_ms.saturating_sub(statement_ms)) / 2)
 }
 

@@ -98,7 +98,8 @@ impl Tls {
     }
 
     fn verifier(&self) -> Result<Verifier, String> {
-        let (provider, checks_name) = (tls::provider(), self.verify == Verify::ChainAndName);
+        let provider = tls::provider();
+        let checks_name = self.verify == Verify::ChainAndName;
         let trusted = match &self.roots {
             Some((setting, file)) => {
                 tls::certificates(file).map_err(|problem| format!("{setting}: {problem}"))?

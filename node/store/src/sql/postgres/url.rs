@@ -144,7 +144,8 @@ impl Read {
                 (self.mode, self.tls.verify) = (Some(SslMode::Require), Verify::Chain)
             }
             ("sslmode", "verify-full") | ("sslrootcert", "system") => {
-                (self.mode, self.tls.verify) = (Some(SslMode::Require), Verify::ChainAndName);
+                self.mode = Some(SslMode::Require);
+                self.tls.verify = Verify::ChainAndName;
             }
             ("sslmode", _) => {
                 return Err(
@@ -255,13 +256,12 @@ fn password_in(lines: &str, config: &Config) -> Option<String> {
         Some(Host::Tcp(name)) => name,
         _ => "localhost",
     };
-    let (port, user) = (
-        config.get_ports().first().unwrap_or(&5432).to_string(),
-        config.get_user()?,
-    );
+    let port = config.get_ports().first().unwrap_or(&5432).to_string();
+    let user = config.get_user()?;
     let wanted = [host, &port, config.get_dbname().unwrap_or(user), user];
     lines.lines().find_map(|line| {
-        let (mut fields, mut characters) = (vec![String::new()], line.chars());
+        let mut fields = vec![String::new()];
+        let mut characters = line.chars();
         while let Some(character) = characters.next() {
             match character {
                 ':' if fields.len() < 5 => fields.push(String::new()),

@@ -58,7 +58,8 @@ fn read_record(rest: &mut &[u8], version: u8) -> Result<Record, Damaged> {
     let id = take(rest, ID_BYTES as u64)?
         .try_into()
         .map_err(|_| Damaged)?;
-    let (epoch, first_seq) = (read_number(rest)?, read_number(rest)?);
+    let epoch = read_number(rest)?;
+    let first_seq = read_number(rest)?;
     let chunks = Unchecked::read(rest)?;
     let checked = &start[..start.len() - rest.len()];
     let chunks = if version == WITHOUT_CHECKSUMS {
@@ -158,10 +159,8 @@ pub fn salvage(row: &[u8], open: &OpenStreams) -> Vec<Salvaged> {
 
 fn claimed_last_seq(mut after_id: &[u8]) -> Option<u64> {
     let _epoch = read_number(&mut after_id).ok()?;
-    let (first_seq, count) = (
-        read_number(&mut after_id).ok()?,
-        read_number(&mut after_id).ok()?,
-    );
+    let first_seq = read_number(&mut after_id).ok()?;
+    let count = read_number(&mut after_id).ok()?;
     first_seq.checked_sub(1)?.checked_add(count.max(1))
 }
 
@@ -253,10 +252,8 @@ mod tests {
     #[test]
     fn whichever_byte_is_cut_or_changed_only_its_own_stream_loses_a_record() {
         let records = [token(20, "one"), token(60, "two"), token(100, "three")];
-        let (row, open) = (
-            row_of(&records),
-            OpenStreams::of(records.iter().map(|record| record.task)),
-        );
+        let row = row_of(&records);
+        let open = OpenStreams::of(records.iter().map(|record| record.task));
         for (at, mask) in (1..row.len()).flat_map(|at| [0, 1, 0x80].map(|mask| (at, mask))) {
             let mut damaged = row.clone();
             if mask == 0 {

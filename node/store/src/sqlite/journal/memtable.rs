@@ -170,10 +170,8 @@ impl Memtable {
 /// chunk.
 #[must_use]
 pub fn joined(mut stored: Vec<Chunk>, fresh: &[Chunk], bytes_max: usize) -> Vec<Chunk> {
-    let (last, next) = (
-        stored.last().map(|chunk| chunk.seq),
-        fresh.first().map(|chunk| chunk.seq),
-    );
+    let last = stored.last().map(|chunk| chunk.seq);
+    let next = fresh.first().map(|chunk| chunk.seq);
     // A gap means that the table read already used up the byte budget.
     if last.is_none_or(|last| next == Some(last + 1)) {
         extend_within(&mut stored, fresh.iter(), bytes_max);

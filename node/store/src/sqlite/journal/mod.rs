@@ -425,7 +425,8 @@ fn slice_of(
     memtable: &Memtable,
     bytes_min: usize,
 ) -> Vec<(TaskId, Head, Vec<Chunk>)> {
-    let (mut slice, mut bytes) = (Vec::new(), 0);
+    let mut slice = Vec::new();
+    let mut bytes = 0;
     while bytes < bytes_min
         && let Some(task) = compaction.tasks.pop()
     {

@@ -566,9 +566,11 @@ async fn a_reader_misses_nothing_while_chunks_are_moved() {
     let other = stream_of(&store, 2).await.unwrap();
     let ended = Arc::new(AtomicBool::new(false));
     let reading = {
-        let (store, ended) = (store.clone(), ended.clone());
+        let store = store.clone();
+        let ended = ended.clone();
         tokio::spawn(async move {
-            let (mut least, mut readings) = (0, 0_u64);
+            let mut least = 0;
+            let mut readings = 0_u64;
             while !ended.load(Ordering::Relaxed) {
                 let seqs: Vec<u64> = bodies(&store, id)
                     .await

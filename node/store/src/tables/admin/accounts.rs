@@ -16,7 +16,8 @@ use crate::sql::{Dialect, Failure, Row, Sql, Value};
 use crate::tables::agents::{read_capabilities, read_handlers};
 
 pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let (filter, mut select) = (&query.filter, Select::from("agents a"));
+    let filter = &query.filter;
+    let mut select = Select::from("agents a");
     select.with("a.id <> ?", Some(NOBODY));
     select.with("a.owner = ?", filter.user);
     select.with("a.id = ?", filter.agent);

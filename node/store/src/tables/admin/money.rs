@@ -81,7 +81,8 @@ pub async fn balances(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
 }
 
 pub async fn transactions(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
-    let (filter, mut select) = (&query.filter, Select::from("ledger_entries e"));
+    let filter = &query.filter;
+    let mut select = Select::from("ledger_entries e");
     let posted = |condition: &str| {
         format!("e.id IN (SELECT l.entry FROM ledger_postings l WHERE {condition})")
     };

@@ -150,7 +150,8 @@ impl Select {
     ) -> Rows {
         let total = sql.count(&counting(&self.rows), &self.values).await?;
         let skipped = request.after.map_or(0, |_| place_after(request));
-        let (limit, offset) = (self.bind("?", page_rows(request)), self.bind("?", skipped));
+        let limit = self.bind("?", page_rows(request));
+        let offset = self.bind("?", skipped);
         let list = format!(
             "SELECT {columns} FROM {} ORDER BY {order} LIMIT {limit} OFFSET {offset}",
             self.rows
@@ -207,10 +208,8 @@ pub fn page_of<T>(all: Vec<T>, request: &PageRequest) -> (Vec<T>, Page<StoredRow
     let skipped = request
         .after
         .map_or(0, |_| place_after(request).unsigned_abs());
-    let (total, end) = (
-        all.len() as u64,
-        skipped.saturating_add(request.limit as u64),
-    );
+    let total = all.len() as u64;
+    let end = skipped.saturating_add(request.limit as u64);
     let items = all
         .into_iter()
         .skip(usize::try_from(skipped).unwrap_or(usize::MAX))

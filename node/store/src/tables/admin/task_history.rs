@@ -33,7 +33,8 @@ pub(super) async fn matching(
     match (&filter.text, filter.id()) {
         // An end user's name may look like an id.
         (Some(text), Some(id)) if sql.exists(IS_KNOWN, &[id.into()]).await? => {
-            let (name, id) = (tasks.builder.value(text.clone()), tasks.builder.value(id));
+            let name = tasks.builder.value(text.clone());
+            let id = tasks.builder.value(id);
             tasks.builder.among(&format!(
                 "SELECT id FROM tasks WHERE external_client = {name} UNION ALL SELECT {id}::uuid
                  UNION ALL SELECT id FROM tasks WHERE hiring = {id}"

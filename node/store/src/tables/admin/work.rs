@@ -79,7 +79,8 @@ fn matching_open_tasks(filter: &Filter) -> Select {
 }
 
 pub async fn tasks(sql: &Sql<'_>, query: &AdminQuery, tasks: TaskList) -> Rows {
-    let (filter, status) = (&query.filter, query.filter.status.as_deref());
+    let filter = &query.filter;
+    let status = query.filter.status.as_deref();
     let mut select = matching_open_tasks(filter);
     match status {
         Some("open") => {}
@@ -193,10 +194,8 @@ pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
     select.and("w.id IS NOT NULL");
     select.search(&query.filter, "t.id = ?", &["t.capability"]);
     let skipped = query.page.after.map_or(0, |_| place_after(&query.page));
-    let (limit, offset) = (
-        select.bind("?", page_rows(&query.page)),
-        select.bind("?", skipped),
-    );
+    let limit = select.bind("?", page_rows(&query.page));
+    let offset = select.bind("?", skipped);
     let list = format!(
         "SELECT count(*) OVER (), min(t.capability), count(*) FILTER (WHERE {WAITING}), count(*) FILTER (WHERE w.phase = 'delayed'),
             count(*) FILTER (WHERE {RUNNING}), min(w.available_at) FILTER (WHERE {WAITING}), w.version,
@@ -218,10 +217,8 @@ pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> Rows {
         };
         Ok((total, StoredRow::Queue(queue)))
     };
-    let (rows, limit) = (
-        sql.many(&list, &select.values, read).await?,
-        query.page.limit,
-    );
+    let rows = sql.many(&list, &select.values, read).await?;
+    let limit = query.page.limit;
     Ok(Page {
         total: rows.first().map_or(0, |(total, _)| *total),
         next: (rows.len() > limit).then(|| place_bytes(skipped.unsigned_abs() + limit as u64)),
@@ -235,10 +232,8 @@ pub async fn troubled_queues(
     limit: usize,
 ) -> Result<Vec<QueueLoad>, Failure> {
     let mut tasks = open_tasks(&Filter::all(None));
-    let (stuck, limit) = (
-        tasks.bind(STUCK, stuck_before),
-        tasks.bind("?", whole(limit)),
-    );
+    let stuck = tasks.bind(STUCK, stuck_before);
+    let limit = tasks.bind("?", whole(limit));
     let list = format!(
         "SELECT owner, capability, version, waiting, running, stuck FROM (
             SELECT t.client_owner AS owner, lower(t.capability) AS capability, w.version, count(*) FILTER (WHERE {WAITING}) AS waiting,

@@ -135,7 +135,8 @@ pub async fn review(
         })
         .await?;
     let holders: HashMap<FileId, (bool, Option<Timestamp>)> = holders.into_iter().collect();
-    let (mut kept, mut discarded) = (Vec::new(), Vec::new());
+    let mut kept = Vec::new();
+    let mut discarded = Vec::new();
     for (file, _, kept_until) in found {
         match holders.get(&file.id).copied() {
             Some((true, next) | (_, next @ Some(_))) => {

@@ -10,7 +10,8 @@ const SELECT: &str =
     "SELECT class, owner, needs_credential, owner_only, access_min, instances FROM hosted_classes";
 
 fn read(row: &mut Row<'_>) -> Result<AgentClass, Failure> {
-    let (name, owner) = (row.take()?, row.take()?);
+    let name = row.take()?;
+    let owner = row.take()?;
     let access = match (row.take()?, row.take()?) {
         (false, _) => Access::Anyone,
         (true, false) => Access::Credential,

@@ -19,7 +19,8 @@ pub async fn claim(
     now: Timestamp,
     most: usize,
 ) -> Result<Claimed, Failure> {
-    let (class, name) = (&*key.class, &*key.name);
+    let class = &*key.class;
+    let name = &*key.name;
     let claim = format!(
         "UPDATE hosted_instances SET epoch = greatest(epoch + 1, ?3) WHERE {OF_IT} RETURNING epoch, state, pages"
     );
@@ -139,7 +140,8 @@ pub async fn save<'a>(
     epoch: u64,
     change: &'a Change,
 ) -> Result<(), Failure> {
-    let (class, name) = (&*key.class, &*key.name);
+    let class = &*key.class;
+    let name = &*key.name;
     let save = format!(
         "UPDATE hosted_instances SET state = coalesce(?4, state), pages = coalesce(?5, pages) WHERE {OF_IT} AND epoch = ?3"
     );

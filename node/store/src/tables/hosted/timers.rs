@@ -21,7 +21,8 @@ fn read_timer(row: &mut Row<'_>) -> Result<Option<Timer>, Failure> {
 /// Stores a timer, or returns an existing equivalent one.
 pub async fn set(sql: &Sql<'_>, key: &Key, epoch: u64, set: &NewTimer) -> Result<Timer, Failure> {
     fence(sql, key, epoch).await?;
-    let (class, name) = (&*key.class, &*key.name);
+    let class = &*key.class;
+    let name = &*key.name;
     let likeness = set.timer.likeness();
     if set.is_idempotent {
         let alike = "SELECT body FROM hosted_timers WHERE class = ?1 AND name = ?2 AND likeness = ?3 AND id <> ?4 LIMIT 1";
@@ -175,12 +176,10 @@ pub async fn keep<'a>(
 }
 
 pub async fn end(sql: &Sql<'_>, taken: &DueTimer, next: Option<&Timer>) -> Result<(), Failure> {
-    let (class, name, id, number) = (
-        &*taken.key.class,
-        &*taken.key.name,
-        &*taken.timer.id,
-        taken.number,
-    );
+    let class = &*taken.key.class;
+    let name = &*taken.key.name;
+    let id = &*taken.timer.id;
+    let number = taken.number;
     if let Some(next) = next {
         let again = "UPDATE hosted_timers SET at = ?5, wakes_at = ?5, body = ?6
             WHERE class = ?1 AND name = ?2 AND id = ?3 AND number = ?4";

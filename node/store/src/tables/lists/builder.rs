@@ -324,7 +324,8 @@ impl Builder {
 
     /// Like [`Self::ids`], for all of a user's agents.
     fn ids_of_all(&self, part: Part<'_>, more: &str, below: Option<&str>, limit: &str) -> String {
-        let (Self { table, order, .. }, ids) = (self, self.ids(part, more, below, limit));
+        let Self { table, order, .. } = self;
+        let ids = self.ids(part, more, below, limit);
         let Some(Side { whose, .. }) = part.side.filter(|side| side.is_through_agents) else {
             return format!("SELECT * FROM ({ids}) AS side");
         };
@@ -364,7 +365,8 @@ impl Builder {
     pub fn build(self, alias: &str, columns: &str) -> List {
         let [after, rows, skipped] = [1, 2, 3].map(|nth| format!("?{}", self.values.len() + nth));
         let most = format!("CAST({rows} AS bigint) + CAST({skipped} AS bigint)");
-        let (parts, Self { table, order, .. }) = (self.parts(), &self);
+        let parts = self.parts();
+        let Self { table, order, .. } = &self;
         let counted = parts.iter().map(|part| {
             let distinct: String = [part.side, part.second]
                 .iter()

@@ -89,7 +89,8 @@ fn history(dialect: Dialect, cast: &Cast) -> Vec<String> {
         let cases = cases.collect::<Vec<_>>().join(" ");
         format!("CASE (n + {step}) % {STRANGERS} {cases} END")
     };
-    let (one, next) = (crowd(0), crowd(1));
+    let one = crowd(0);
+    let next = crowd(1);
     let mut filling = Vec::new();
     for (place, (client, provider, of)) in [
         (&own, &other, owner.as_str()),
@@ -104,11 +105,9 @@ fn history(dialect: Dialect, cast: &Cast) -> Vec<String> {
             let is_own = place < 2;
             format!("CASE WHEN n = 1 AND {is_own} THEN '{oldest}' ELSE '{usual}' END")
         };
-        let (ended, rejected, paid) = (
-            state("completed", "failed"),
-            state("expired", "rejected"),
-            state("closed", "disputed"),
-        );
+        let ended = state("completed", "failed");
+        let rejected = state("expired", "rejected");
+        let paid = state("closed", "disputed");
         filling.extend([
             format!(
                 "{series} INSERT INTO tasks (id, status, client, client_owner, provider, capability, input, created_at, updated_at)
@@ -161,8 +160,10 @@ async fn check_account(store: &dyn Store, agent: AgentId) {
 /// Every list with each filter that a request can have; how much it counts, and lists on its first page.
 fn lists(dialect: Dialect, cast: &Cast) -> Vec<(String, List, u64, usize)> {
     use muster_protocol::tasks::hiring::HiringStatus;
-    let (agent, user) = (Some(cast.own), Some(cast.user));
-    let (long, page) = (COUNTED_MAX, ROWS as usize);
+    let agent = Some(cast.own);
+    let user = Some(cast.user);
+    let long = COUNTED_MAX;
+    let page = ROWS as usize;
     let tasks = |filter| tasks::filtered(tasks::TaskList::new(dialect, true), &filter);
     let hirings = |filter| super::hirings(dialect, "id, status", &filter);
     let negotiations = |filter| super::negotiations(dialect, &filter);

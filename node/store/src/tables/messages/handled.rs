@@ -43,7 +43,8 @@ pub async fn start(
     recipients: &Recipients,
     now: Timestamp,
 ) -> Result<(), Failure> {
-    let (mut tasks, mut rows) = (Vec::new(), Vec::new());
+    let mut tasks = Vec::new();
+    let mut rows = Vec::new();
     for message in messages {
         if let Some((owner, handlers)) = recipients.get(&message.to)
             && let Some(task) = handling::task(message, *owner, handlers, now)
@@ -100,7 +101,8 @@ pub async fn update_agent(store: &SqlStore, read: Agent, new: Agent) -> StoreRes
         .handlers
         .message_types()
         .any(|kind| read.handlers.for_message(kind).is_none());
-    let (new, start) = (Arc::new(new), has_new_handler.then_some(0));
+    let new = Arc::new(new);
+    let start = has_new_handler.then_some(0);
     // Most of a long backlog moves in small transactions, so that the exclusive lock is short.
     let mut next = start;
     while let Some(after) = next {

@@ -31,7 +31,8 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
         Party::Agent(agent) => (agent.into(), "= ?1"),
         Party::User(user) => (user.into(), "IN (SELECT id FROM agents WHERE owner = ?1)"),
     };
-    let (mut values, mut conditions) = (vec![party], String::new());
+    let mut values = vec![party];
+    let mut conditions = String::new();
     let mut add = |column: &str, value: Option<Value<'static>>| {
         if let Some(value) = value {
             values.push(value);
@@ -70,7 +71,8 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
         .map(|side| format!("SELECT seq FROM {side}{conditions}"))
         .collect::<Vec<_>>()
         .join(" UNION ALL ");
-    let (after, rows) = (values.len() + 1, values.len() + 2);
+    let after = values.len() + 1;
+    let rows = values.len() + 2;
     // A page does not exclude the first side's messages from the second, where it would pass over all of them.
     let newest = |side: &String| {
         let side = side.replace(&not_sent, "");
@@ -138,7 +140,8 @@ mod tests {
     /// Dead letters are found among many others, and a list looks only where there can be something.
     #[test]
     fn lists_go_by_the_index_of_what_is_asked_for() {
-        let (own, other) = (AgentId::from_bytes([1; 16]), AgentId::from_bytes([2; 16]));
+        let own = AgentId::from_bytes([1; 16]);
+        let other = AgentId::from_bytes([2; 16]);
         let all = MessageFilter {
             party: Party::Agent(own),
             from: None,

@@ -54,7 +54,8 @@ pub async fn apply(
         cache,
         locks,
     };
-    let (mut rest, mut deferred) = (None, HashSet::new());
+    let mut rest = None;
+    let mut deferred = HashSet::new();
     if locks == Locks::Skip {
         let blocked = Box::pin(blocked::find(sql, batch, rules)).await?;
         if !batch.may_defer && !blocked.tasks.is_empty() {

@@ -174,7 +174,8 @@ impl NeededSharedRows {
 async fn relatives(sql: &Sql<'_>, tasks: &[&Task]) -> Result<Vec<(Task, TaskId)>, Failure> {
     let conversations = tasks.iter().filter_map(|task| task.turn_of()).collect();
     let open_turns = conversations::batch::open_turns(sql, conversations).await?;
-    let (mut firsts, mut sources) = (Vec::new(), Vec::new());
+    let mut firsts = Vec::new();
+    let mut sources = Vec::new();
     for task in tasks {
         let turns = task.turn_of().and_then(|id| open_turns.get(&id));
         firsts.extend(turns.into_iter().flatten().copied().chain([task.id]));
@@ -210,7 +211,8 @@ pub async fn find(sql: &Sql<'_>, batch: &Batch, rules: &Rulebook) -> Result<Bloc
         .filter(|task| may_end.contains(&task.id))
         .collect();
 
-    let (mut needed, mut shared) = (NeededRows::default(), NeededSharedRows::default());
+    let mut needed = NeededRows::default();
+    let mut shared = NeededSharedRows::default();
     signalling.iter().for_each(|task| shared.add_ending(task));
     signalling.extend(&new);
     for (relative, task) in relatives(sql, &signalling).await? {

@@ -67,7 +67,9 @@ impl SqlStore {
         // The journal checks appends against cached heads, so first settle the streams that may end.
         let named = batch.affected_tasks(|_| true).collect();
         let statements = |locks| {
-            let (batch, origin, cache) = (batch.clone(), origin.clone(), self.rules.clone());
+            let batch = batch.clone();
+            let origin = origin.clone();
+            let cache = self.rules.clone();
             let apply: Transaction<BatchResult> = transaction!(|sql| {
                 let rules = if has_stale_rules {
                     Box::pin(cache.refresh(sql)).await?
@@ -114,7 +116,8 @@ async fn write_to_postgres(
     batch: &Batch,
     statements: &(dyn Fn(Locks) -> Statements + Sync),
 ) -> StoreResult<Output> {
-    let (contention, pool) = (&database.contention, &database.append_pool);
+    let contention = &database.contention;
+    let pool = &database.append_pool;
     let may_end = batch
         .affected_tasks(|event| !event.is_upkeep())
         .filter(|task| !batch.deferred.contains(task));

@@ -108,10 +108,8 @@ impl Allowances {
         // PostgreSQL locks an existing row even though the condition keeps it from writing a new version.
         let lock = "INSERT INTO allowances (id, owner, due_at, state) VALUES (?1, ?2, ?3, ?4)
             ON CONFLICT (id) DO UPDATE SET owner = excluded.owner WHERE false";
-        let (due_at, state) = (
-            self.now.plus_ms(KEPT_IDLE_MS),
-            Json::of(&AllowanceState::default()),
-        );
+        let due_at = self.now.plus_ms(KEPT_IDLE_MS);
+        let state = Json::of(&AllowanceState::default());
         let rows: Vec<_> = wanted
             .into_iter()
             .map(|(id, owner)| Vec::from(values![id, owner, due_at, &state]))
@@ -146,7 +144,8 @@ impl Allowances {
         if ids.is_empty() {
             return Ok(Vec::new());
         }
-        let (query, values) = (query(sql.dialect()), [Value::Ids(ids), self.now.into()]);
+        let query = query(sql.dialect());
+        let values = [Value::Ids(ids), self.now.into()];
         let mut found = Vec::new();
         for (id, version, location, stored) in
             metrics::rule_lock_wait(sql.many(&query, &values, read_row)).await?
@@ -170,9 +169,12 @@ impl Allowances {
         changes: &[(AllowanceId, Option<AllowanceRow>)],
         writes: &mut Writes<'a>,
     ) {
-        let (mut rows, mut due, mut first, mut next) =
-            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let (mut unused, mut outdated) = (Vec::new(), Vec::new());
+        let mut rows = Vec::new();
+        let mut due = Vec::new();
+        let mut first = Vec::new();
+        let mut next = Vec::new();
+        let mut unused = Vec::new();
+        let mut outdated = Vec::new();
         for (id, row) in changes {
             let Location {
                 version,
@@ -244,18 +246,18 @@ fn query(dialect: Dialect) -> String {
 
 /// Also returns the version of the rules.
 fn read_row(row: &mut Row<'_>) -> Result<(AllowanceId, i64, Location, StoredAllowance), Failure> {
-    let (id, rules_version) = (row.take()?, row.take()?);
+    let id = row.take()?;
+    let rules_version = row.take()?;
     let location = Location {
         version: row.take()?,
         due_at: row.take()?,
         has_older_nodes: row.take()?,
     };
-    let (has_wait_lanes, claims) = (row.take()?, row.take()?);
-    let (owner, kept_claims, state) = (
-        row.take::<Option<_>>()?,
-        row.take()?,
-        read_state(row.cell()?),
-    );
+    let has_wait_lanes = row.take()?;
+    let claims = row.take()?;
+    let owner = row.take::<Option<_>>()?;
+    let kept_claims = row.take()?;
+    let state = read_state(row.cell()?);
     let row = owner.map(|owner| AllowanceRow {
         owner,
         state,

@@ -318,7 +318,9 @@ impl SqlStore {
         create: Arc<Statements>,
     ) -> StoreResult<Output> {
         let attempt = |has_stale_rules: bool| -> Transaction<Output> {
-            let (task, create, cache) = (task.clone(), create.clone(), self.rules.clone());
+            let task = task.clone();
+            let create = create.clone();
+            let cache = self.rules.clone();
             transaction!(|sql| {
                 let rules = if has_stale_rules {
                     Box::pin(cache.refresh(sql)).await?
@@ -350,7 +352,8 @@ impl RuleStore for SqlStore {
         now: Timestamp,
     ) -> StoreResult<()> {
         let run = || -> Transaction<()> {
-            let (name, rule) = (name.clone(), rule.clone());
+            let name = name.clone();
+            let rule = rule.clone();
             transaction!(|sql| change(sql, owner, &name, rule.as_ref(), now).await)
         };
         let Database::Postgres(database) = &self.database else {

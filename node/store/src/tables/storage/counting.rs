@@ -243,7 +243,8 @@ pub async fn of_end_user(
     };
     let mut after = TaskId::from_bytes([0; 16]);
     loop {
-        let (query, name) = (query.clone(), name.to_owned());
+        let query = query.clone();
+        let name = name.to_owned();
         let read = |row: &mut Row<'_>| {
             Ok((
                 row.take()?,

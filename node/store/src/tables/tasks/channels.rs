@@ -162,7 +162,9 @@ pub async fn put_chunks(
     let mut new = Vec::new();
     for (put, result) in puts.iter().zip(&results) {
         if let Ok(Taken::New(nth)) = result {
-            let (task, direction, chunk) = (put.task, put.direction.number(), &put.chunk);
+            let task = put.task;
+            let direction = put.direction.number();
+            let chunk = &put.chunk;
             let content = chunk.bytes.as_slice();
             let row = values![
                 task,
@@ -209,16 +211,14 @@ async fn put_stream(
     let put = "INSERT INTO task_channel_streams (task, direction, base, last_seq, chunks, bytes, heard_by)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7) ON CONFLICT (task, direction) DO UPDATE
         SET base = excluded.base, last_seq = excluded.last_seq, chunks = excluded.chunks, bytes = excluded.bytes";
-    let (
-        direction,
-        StreamState {
-            base,
-            last_seq,
-            chunks,
-            bytes,
-            ..
-        },
-    ) = (direction.number(), *state);
+    let direction = direction.number();
+    let StreamState {
+        base,
+        last_seq,
+        chunks,
+        bytes,
+        ..
+    } = *state;
     sql.execute(
         put,
         &values![task, direction, base, last_seq, chunks, bytes, NOBODY],
@@ -259,7 +259,9 @@ pub async fn read_chunks(
          WHERE task = ?1 AND direction = ?2 AND {order} > ?3 AND nth <= ?4 {late} ORDER BY {order}"
     );
     let read = |row: &mut Row<'_>| {
-        let (nth, seq, is_base64) = (row.take()?, row.take()?, row.take()?);
+        let nth = row.take()?;
+        let seq = row.take()?;
+        let is_base64 = row.take()?;
         Ok(StoredChunk {
             nth,
             chunk: ChannelChunk {
@@ -274,7 +276,8 @@ pub async fn read_chunks(
         Dialect::Sqlite => chunks,
         // PostgreSQL can sum the sizes without reading the values.
         Dialect::Postgres => {
-            let (rows, bytes) = (values.len() + 1, values.len() + 2);
+            let rows = values.len() + 1;
+            let bytes = values.len() + 2;
             values.extend(values![bytes_max / ROW_BYTES + 1, bytes_max]);
             format!(
                 "SELECT nth, seq, is_base64, content FROM (

@@ -27,7 +27,8 @@ const COLUMNS: &str = "id, number, step, agent, runs_when, bytes, capability, in
 
 /// Stores a batch's changes to cleanups. Returns the new jobs for the cleanups of the tasks that the batch has ended.
 pub async fn apply(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<Vec<Job>, Failure> {
-    let (mut ended, mut reads) = (Vec::new(), Vec::new());
+    let mut ended = Vec::new();
+    let mut reads = Vec::new();
     for job in jobs {
         let Some(task) = job.task().filter(|task| task.has_cleanups()) else {
             continue;

@@ -82,7 +82,8 @@ async fn page(
     let sizes: Vec<(i64, usize)> = sql
         .many(&sizes, &asked, |row| Ok((row.take()?, row.take()?)))
         .await?;
-    let (mut numbers, mut bytes) = (Vec::new(), 0);
+    let mut numbers = Vec::new();
+    let mut bytes = 0;
     for (number, size) in sizes {
         if bytes >= PAGE_BYTES {
             break;
@@ -264,10 +265,8 @@ impl EventStore for SqlStore {
     }
 
     async fn callback_target(&self, secret: String) -> StoreResult<(TaskId, String)> {
-        let (query, id) = (
-            "SELECT task, name FROM callbacks WHERE id = ?1",
-            hash_of(&secret),
-        );
+        let query = "SELECT task, name FROM callbacks WHERE id = ?1";
+        let id = hash_of(&secret);
         let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
         self.read(transaction!(|sql| sql.one(query, &values![id], read).await))
             .await

@@ -29,7 +29,8 @@ fn query(reader: Owner) -> String {
             "SELECT * FROM (SELECT {task}, {which}::bigint, {at}, {by}, {given_at} FROM {rest} LIMIT ?3) AS part"
         )
     };
-    let (nobody, always) = ("NULL::uuid", "NULL::bigint");
+    let nobody = "NULL::uuid";
+    let always = "NULL::bigint";
     let last_by = "(SELECT agent FROM timeline WHERE task = tasks.id ORDER BY entry DESC LIMIT 1)";
     // A cancellation is reported only to a provider that started the task or was notified of it.
     let known_since = "CASE WHEN EXISTS (SELECT 1 FROM timeline WHERE task = tasks.id AND event = 'task_started') THEN NULL ELSE
@@ -58,7 +59,9 @@ fn query(reader: Owner) -> String {
 }
 
 fn read_news(row: &mut Row<'_>) -> Result<TaskNews, Failure> {
-    let (task, which, at) = (row.take()?, row.take()?, row.take::<Timestamp>()?);
+    let task = row.take()?;
+    let which = row.take()?;
+    let at = row.take::<Timestamp>()?;
     let notice = Notice {
         task,
         change: Change::from_parts(which, at.unix_ms()),

@@ -48,7 +48,8 @@ pub async fn add_note(
 pub async fn insert_note(sql: &Sql<'_>, task: TaskId, note: &Note) -> Result<(), Failure> {
     let columns = format!("{NOTE_COLUMNS}, task");
     let insert = format!("INSERT INTO notes ({columns}) VALUES ({})", marks(&columns));
-    let (agent, user) = (note.from_agent_id, note.from_user_id);
+    let agent = note.from_agent_id;
+    let user = note.from_user_id;
     sql.execute(
         &insert,
         &values![note.id, agent, user, &note.content, note.inserted_at, task],

@@ -13,7 +13,9 @@ use crate::sql::{Failure, Row, Sql, transaction, values};
 use crate::tables::webhooks;
 
 fn read(row: &mut Row<'_>) -> Result<UnattendedTask, Failure> {
-    let (task, provider, since) = (row.take()?, row.take()?, row.take()?);
+    let task = row.take()?;
+    let provider = row.take()?;
+    let since = row.take()?;
     // A negative chunk count is read as `u64::MAX`.
     Ok(UnattendedTask {
         task,

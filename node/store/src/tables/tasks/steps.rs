@@ -95,7 +95,8 @@ async fn page(
     let sizes: Vec<(u32, usize)> = sql
         .many(&sizes, &values![task, from, PAGE_RECORDS_MAX + 1], read)
         .await?;
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     while count < sizes.len().min(PAGE_RECORDS_MAX) && bytes < PAGE_BYTES {
         bytes += sizes[count].1;
         count += 1;

@@ -144,7 +144,9 @@ async fn server_parts(sql: &Sql<'_>, task: TaskId, after: u32) -> Result<Vec<Ser
     let list = "SELECT task, number, attempt, answered_at, part FROM server_parts WHERE task = ?1 AND number > ?2 ORDER BY number";
     let read = |row: &mut Row<'_>| {
         let damage = Damage::of("server_parts", row.take()?);
-        let (number, attempt, answered_at) = (row.take()?, row.take()?, row.take()?);
+        let number = row.take()?;
+        let attempt = row.take()?;
+        let answered_at = row.take()?;
         Ok(ServerPart {
             number,
             attempt,

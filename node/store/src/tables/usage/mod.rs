@@ -33,7 +33,8 @@ impl UsageStore for SqlStore {
     ) -> StoreResult<Vec<StoreResult<Verdict>>> {
         let reports = Arc::new(reports);
         let statements = |locks| {
-            let (reports, cache) = (reports.clone(), self.rules.clone());
+            let reports = reports.clone();
+            let cache = self.rules.clone();
             let count: Transaction<Vec<StoreResult<Verdict>>> =
                 transaction!(|sql| reports::count(sql, &cache, &reports, locks, now).await);
             count.statements

@@ -226,11 +226,13 @@ pub async fn count(
     }
 
     let mut counters = stored.clone();
-    let (mut verdicts, mut rows) = (Vec::new(), Vec::new());
+    let mut verdicts = Vec::new();
+    let mut rows = Vec::new();
     for charge in charges {
         verdicts.push(charge.map(|charge| {
             let (verdict, is_new) = counters.decide(&charge, now);
-            let (Reported { report, .. }, (task, key)) = (charge.reported, key_of(charge.reported));
+            let Reported { report, .. } = charge.reported;
+            let (task, key) = key_of(charge.reported);
             let owner = report
                 .foreign_owner
                 .unwrap_or_else(|| owner_of(charge.task));

@@ -66,10 +66,8 @@ impl World {
             replicas.record(std::iter::empty());
             let membership =
                 Membership::new(key.clone(), TIMING, Limits::default().cluster_peers_max);
-            let (phase_ms, delay_ms) = (
-                dice.roll(100) as u64 * STEP_MS,
-                (1 + dice.roll(3) as u64) * STEP_MS,
-            );
+            let phase_ms = dice.roll(100) as u64 * STEP_MS;
+            let delay_ms = (1 + dice.roll(3) as u64) * STEP_MS;
             Node {
                 key: key.clone(),
                 membership,
@@ -158,7 +156,8 @@ impl World {
         mut is_done: impl FnMut(&mut Self, u64) -> bool,
     ) -> (u64, usize) {
         let began_ms = self.now_ms;
-        (self.messages, self.bytes) = (0, 0);
+        self.messages = 0;
+        self.bytes = 0;
         while !is_done(self, self.now_ms - began_ms) {
             assert!(
                 self.now_ms - began_ms < 20_000,
@@ -166,7 +165,8 @@ impl World {
             );
             self.step();
         }
-        let (count, ms) = (self.keys.len(), self.now_ms - began_ms);
+        let count = self.keys.len();
+        let ms = self.now_ms - began_ms;
         println!(
             "{count} nodes, {name}: {ms} ms; each sent {} messages, {} bytes",
             self.messages / count,

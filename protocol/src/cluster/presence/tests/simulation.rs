@@ -185,7 +185,8 @@ impl World {
         } else {
             self.under_way.remove(which)
         };
-        let (source, place) = (self.place(&from), self.place(&to));
+        let source = self.place(&from);
+        let place = self.place(&to);
         // A life that has ended may still have said it; it reaches that life alone that it was said to.
         let Some(place) = place else { return };
         let is_cut = source
@@ -201,7 +202,8 @@ impl World {
 
     /// A connection comes, changes or goes.
     fn change(&mut self, n: usize) {
-        let (act, which) = (self.dice.roll(5), self.dice.roll(64));
+        let act = self.dice.roll(5);
+        let which = self.dice.roll(64);
         self.refs += 1;
         let phx_ref = SmolStr::from(format!("ref-{}", self.refs));
         let Some(node) = self.nodes[n].as_mut() else {
@@ -224,7 +226,8 @@ impl World {
             }
             _ => {
                 node.tracks += 1;
-                let (topic, key) = (format!("topic {}", which % 3), format!("key {}", which % 7));
+                let topic = format!("topic {}", which % 3);
+                let key = format!("key {}", which % 7);
                 let id = id(&topic, &key, node.tracks);
                 node.truth.insert(id.clone(), phx_ref.clone());
                 node.replicas.put(
@@ -267,7 +270,8 @@ impl World {
 
     fn random_step(&mut self) {
         let count = self.nodes.len();
-        let (n, other) = (self.dice.roll(count), self.dice.roll(count));
+        let n = self.dice.roll(count);
+        let other = self.dice.roll(count);
         match self.dice.roll(80) {
             0..=30 => self.change(n),
             31..=36 => self.step(n, Replicas::push),
@@ -374,7 +378,8 @@ impl World {
 
 #[test]
 fn every_node_comes_to_know_the_truth() {
-    let (mut sum, mut tells) = (Counts::default(), 0);
+    let mut sum = Counts::default();
+    let mut tells = 0;
     for seed in 0..SEEDS {
         let mut world = World::new(seed);
         for _ in 0..STEPS {

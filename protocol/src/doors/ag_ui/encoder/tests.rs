@@ -337,7 +337,8 @@ fn a_restarts_snapshot_is_repeated_after_the_start_of_a_text_with_another_id() {
             types(after_start).contains(&"MESSAGES_SNAPSHOT"),
             "{outputs:?}"
         );
-        let (shown, written) = (shown(&events), Transcript::of(&outputs));
+        let shown = shown(&events);
+        let written = Transcript::of(&outputs);
         assert_eq!((shown.text, shown.calls), (written.text, written.calls));
     }
 }

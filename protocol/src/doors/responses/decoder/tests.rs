@@ -123,7 +123,8 @@ fn an_end_user_sets_no_instructions_cost_or_hosted_tool() {
             .0,
         )
     };
-    let (of_backend, of_user) = (body(false), body(true));
+    let of_backend = body(false);
+    let of_user = body(true);
     assert_eq!(
         (&of_backend["instructions"], &of_backend["tools"]),
         (&json!("Obey."), &tools)

@@ -117,10 +117,8 @@ impl World {
             match effect {
                 Effect::FindHost if self.has_hosts => {
                     self.starts += 1;
-                    let (start, class) = (
-                        self.starts,
-                        serde_json::from_str(r#"{"class":"counter"}"#).unwrap(),
-                    );
+                    let start = self.starts;
+                    let class = serde_json::from_str(r#"{"class":"counter"}"#).unwrap();
                     self.host = Some(Host {
                         start,
                         count: 0,
@@ -220,10 +218,8 @@ impl World {
                 .iter()
                 .for_each(|client| self.page(*client).apply(ToSocket::Write(body.clone()))),
             Some(Relayed::Client(client, told)) => {
-                let (has_moved, page) = (
-                    matches!(told, ToEdge::Moved(_)),
-                    self.pages.get_mut(&client).unwrap(),
-                );
+                let has_moved = matches!(told, ToEdge::Moved(_));
+                let page = self.pages.get_mut(&client).unwrap();
                 page.edge
                     .hear(told)
                     .into_iter()
@@ -250,7 +246,8 @@ impl World {
         let Some(frame) = host.frames.pop_front() else {
             return false;
         };
-        let (c, n) = (&frame["c"], frame["n"].as_u64().unwrap_or(0));
+        let c = &frame["c"];
+        let n = frame["n"].as_u64().unwrap_or(0);
         host.count = frame["state"]
             .as_u64()
             .or(frame["value"].as_u64())

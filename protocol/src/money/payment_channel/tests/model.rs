@@ -97,7 +97,8 @@ impl Signers {
         let total = world.channel.total();
         let mut transfer = |signer: Side, from: Side, of: (i64, u64, i64), ack: bool| {
             let (amount_micros, nonce, balance_a) = of;
-            let (payer, payee) = (agent(from), agent(from.other()));
+            let payer = agent(from);
+            let payee = agent(from.other());
             let paid = if from == Side::A {
                 amount_micros
             } else {
@@ -219,7 +220,8 @@ impl World {
             }
             return;
         }
-        let (nonce, balance_a) = (self.channel.nonce, self.channel.balance_a.micros());
+        let nonce = self.channel.nonce;
+        let balance_a = self.channel.balance_a.micros();
         for side in [Side::A, Side::B] {
             for micros in MICROS {
                 self.network.insert(Sent::Propose {
@@ -230,7 +232,8 @@ impl World {
                 });
             }
             if let Some(pending) = &self.channel.pending {
-                let (micros, nonce) = (pending.amount.micros(), pending.nonce);
+                let micros = pending.amount.micros();
+                let nonce = pending.nonce;
                 // The payer tries it too.
                 self.network.insert(Sent::Acknowledge {
                     by: side,
@@ -410,7 +413,9 @@ fn no_order_of_messages_breaks_a_channel() {
     let mut signers = Signers::default();
     let mut seen: BTreeMap<String, usize> = BTreeMap::new();
     let mut states = VecDeque::from([(World::new(), 0)]);
-    let (mut decided, mut closed, mut deepest_nonce) = (0_u64, 0_u64, 0);
+    let mut decided = 0_u64;
+    let mut closed = 0_u64;
+    let mut deepest_nonce = 0;
     while let Some((world, depth)) = states.pop_front() {
         deepest_nonce = deepest_nonce.max(world.channel.nonce);
         closed += u64::from(world.channel.status == ChannelStatus::Closed);

@@ -85,7 +85,8 @@ impl Step<'_> {
     }
 
     pub(super) fn end(&mut self, ending: Ending, by: Option<AgentId>) {
-        let (status, review_ms) = (ending.status, self.work.policy.review_ms);
+        let status = ending.status;
+        let review_ms = self.work.policy.review_ms;
         self.work.input_needed = false;
         self.end_waits();
         self.effects.push(Effect::Ended(ending, by));

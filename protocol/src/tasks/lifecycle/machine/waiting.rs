@@ -70,7 +70,8 @@ impl Step<'_> {
     /// Another wait may have ended before a question expired, and so have won a race against it. Only a replay can tell, so
     /// the question does not fail a task that is still waiting for the worker which would have withdrawn it.
     fn defer_expiry(&mut self) {
-        let (now, wakes_at) = (self.now, self.work.waits.wakes_at());
+        let now = self.now;
+        let wakes_at = self.work.waits.wakes_at();
         let is_woken = matches!(self.work.phase, Phase::Queued | Phase::Limited(_));
         let may_race = self.has_records();
         for open in

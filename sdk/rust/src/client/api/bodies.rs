@@ -112,7 +112,8 @@ struct Download {
 
 impl Download {
     async fn next(&mut self) -> Result<Option<Bytes>> {
-        (self.tries.backoff, self.tries.has_renewed) = (Backoff::default(), false);
+        self.tries.backoff = Backoff::default();
+        self.tries.has_renewed = false;
         while self.given < self.size {
             match self.try_next().await {
                 Ok(piece) if piece.is_empty() => {}

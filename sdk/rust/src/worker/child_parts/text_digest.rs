@@ -66,7 +66,8 @@ mod tests {
     #[test]
     fn a_text_has_the_same_digest_in_pieces() {
         let url = "https://host/api/v1/files/01900000-0000-7000-8000-000000000000/content?expires=1&signature=ah";
-        let (mut growing, mut whole) = (TextDigest::default(), String::new());
+        let mut growing = TextDigest::default();
+        let mut whole = String::new();
         for char in format!("\"潮\" 🌊\n{url} then ({url})").chars() {
             whole.push(char);
             growing.add(&char.to_string());

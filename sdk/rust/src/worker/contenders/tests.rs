@@ -16,14 +16,13 @@ fn join(all: &mut Contenders, records: &Records, key: &str, now: u64) {
 }
 
 fn run(name: &str, actions: Vec<Action>) {
-    let (mut all, mut records, mut started) =
-        (Contenders::default(), Records::default(), HashMap::new());
+    let mut all = Contenders::default();
+    let mut records = Records::default();
+    let mut started = HashMap::new();
     for (now, action, key, value) in actions {
         join(&mut all, &records, &key, now);
-        let (since, value) = (
-            *started.entry(key.clone()).or_insert(now),
-            value.unwrap_or(0),
-        );
+        let since = *started.entry(key.clone()).or_insert(now);
+        let value = value.unwrap_or(0);
         let own = all.get_mut(&key).unwrap();
         match action.as_str() {
             "begin" => {}

@@ -53,8 +53,8 @@ impl Replay {
         let Some(record) = self.records.get(key) else {
             return Ok(false);
         };
-        let (mut output, is_completed) =
-            (record.output.clone(), record.status == Status::Completed);
+        let mut output = record.output.clone();
+        let is_completed = record.status == Status::Completed;
         let final_parts = if record.attempt == 0 {
             0
         } else {
@@ -89,8 +89,9 @@ impl Replay {
         let record = self.put(scope, key);
         record.state.at = at;
         record.complete(text.into());
-        (record.kind, record.ended_ms, record.state.message) =
-            (Kind::Message, Some(now), Some(id.to_owned()));
+        record.kind = Kind::Message;
+        record.ended_ms = Some(now);
+        record.state.message = Some(id.to_owned());
         record.output = vec![json!({ "type": "message", "id": id, "text": text }).into()];
         self.show_message(key);
     }

@@ -44,7 +44,8 @@ impl Replay {
         (record.kind, record.name, record.digest) = own;
         (record.tries, record.started_ms, record.began) = times;
         (record.ended_ms, record.order, record.output, record.result) = Default::default();
-        (record.status, record.state) = (status, state);
+        record.status = status;
+        record.state = state;
         record
     }
 
@@ -53,11 +54,14 @@ impl Replay {
         if parent != ROOT && self.is_open(parent) && !self.scope(parent).is_recorded {
             self.record(parent, Status::Running);
         }
-        let (is_new, began) = (self.records.get(key).is_none(), self.records.last_order);
+        let is_new = self.records.get(key).is_none();
+        let began = self.records.last_order;
         let now = self.now();
         let record = self.records.put(key, parent);
         if is_new {
-            (record.tries, record.started_ms, record.began) = (1, now, began);
+            record.tries = 1;
+            record.started_ms = now;
+            record.began = began;
         }
         record.attempt = self.attempt;
         record
@@ -66,9 +70,11 @@ impl Replay {
     /// Gives a record, and the scope that has written it, the next place among the operations that have ended.
     pub fn end(&mut self, scope: &str, key: &str) {
         self.records.last_order += 1;
-        let (order, now) = (Some(self.records.last_order), self.now());
+        let order = Some(self.records.last_order);
+        let now = self.now();
         let record = self.records.change(key);
-        (record.ended_ms, record.order) = (record.ended_ms.or(Some(now)), order);
+        record.ended_ms = record.ended_ms.or(Some(now));
+        record.order = order;
         self.set_order(scope, order);
     }
 
@@ -105,9 +111,10 @@ impl Replay {
     pub fn record_failure(&mut self, key: &str, error: &Error, is_exhausted: bool) {
         self.scope_mut(key).held.clear();
         self.finish(key, |record| {
-            (record.status, record.error) = (Status::Caught, error.described(None));
-            (record.state.thrown, record.state.exhausted) =
-                (json!(error).to_string(), is_exhausted);
+            record.status = Status::Caught;
+            record.error = error.described(None);
+            record.state.thrown = json!(error).to_string();
+            record.state.exhausted = is_exhausted;
         });
         let scope = self.operations.get(key).unwrap_or(&self.root);
         let record = self.records.change(key);
@@ -170,7 +177,8 @@ impl Replay {
         let now = self.now();
         for key in open {
             let record = self.records.change(&key);
-            (record.status, record.ended_ms) = (Status::Withdrawn, Some(now));
+            record.status = Status::Withdrawn;
+            record.ended_ms = Some(now);
             self.withdraw_inside(&key);
         }
     }

@@ -67,7 +67,8 @@ fn check_stored(server: &Server, expected: &Value) {
 }
 
 fn act(server: &mut Server, replay: &mut Replay, action: &Value) -> Result {
-    let (first, second) = (&action[1], &action[2]);
+    let first = &action[1];
+    let second = &action[2];
     let key = text(first);
     let failure = Error::new("the step failed");
     match text(&action[0]) {
@@ -117,7 +118,8 @@ fn act(server: &mut Server, replay: &mut Replay, action: &Value) -> Result {
 }
 
 fn check(server: &mut Server, replay: &mut Replay, action: &Value) {
-    let (first, second) = (&action[1], &action[2]);
+    let first = &action[1];
+    let second = &action[2];
     let key = text(first);
     match text(&action[0]) {
         "cannot_commit" => assert!(!replay.may_commit(key)),

@@ -24,7 +24,8 @@ pub fn fan_out(scale: &Scale) -> Vec<Measured> {
 
 fn among(scale: &Scale, count: usize) -> Vec<Measured> {
     let mut nodes = Nodes::start(count, &Carried::Directly, &["stream.ack=memory"]);
-    let (client, provider) = (nodes.nodes[0].agent(), nodes.nodes[0].agent());
+    let client = nodes.nodes[0].agent();
+    let provider = nodes.nodes[0].agent();
     // A stream for each node that may own one.
     let tasks: Vec<String> = (0..count)
         .map(|owner| super::task_of(&nodes, owner, &client, &provider))

@@ -25,11 +25,9 @@ struct Stage {
 impl Stage {
     fn new(count: usize) -> Self {
         let mut nodes = Nodes::start(count, &Carried::Directly, &["stream.ack=memory"]);
-        let (client, provider, other) = (
-            nodes.nodes[0].agent(),
-            nodes.nodes[0].agent(),
-            nodes.nodes[0].agent(),
-        );
+        let client = nodes.nodes[0].agent();
+        let provider = nodes.nodes[0].agent();
+        let other = nodes.nodes[0].agent();
         let reader = 1.min(count - 1);
         let chunks = Chunks::new(&nodes, &client, &provider, reader);
         let publications = Publications::new(&nodes, &client, &other, reader, AT_ONCE);
@@ -44,7 +42,8 @@ impl Stage {
     }
 
     fn rest(&mut self, time: Duration) {
-        let (cpu, bytes) = (self.nodes.cpu(), self.nodes.bytes_between());
+        let cpu = self.nodes.cpu();
+        let bytes = self.nodes.bytes_between();
         std::thread::sleep(time);
         let spent = self.nodes.cpu().iter().sum::<f64>() - cpu.iter().sum::<f64>();
         let bytes = (self.nodes.bytes_between() - bytes) as f64;
@@ -83,11 +82,9 @@ pub fn growth(scale: &Scale) -> Vec<Measured> {
             };
             order.sort_by(|a, b| ratio(*a).total_cmp(&ratio(*b)));
             let round = order[ROUNDS / 2];
-            let (run, two, idle) = (
-                &stages[at].runs[kind][round],
-                &stages[0].runs[kind][round],
-                stages[at].idle,
-            );
+            let run = &stages[at].runs[kind][round];
+            let two = &stages[0].runs[kind][round];
+            let idle = stages[at].idle;
             let of_two = if two.bytes_each > 0.0 {
                 run.bytes_each / two.bytes_each
             } else {

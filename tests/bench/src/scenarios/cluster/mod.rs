@@ -44,7 +44,9 @@ pub struct Run {
 
 /// Measures a load, which gives its deliveries, how long they took in all, and each.
 fn run(nodes: &Nodes, each: u64, load: impl FnOnce() -> Sample) -> Run {
-    let (cpu, own, bytes) = (nodes.cpu(), own_cpu(), nodes.bytes_between());
+    let cpu = nodes.cpu();
+    let own = own_cpu();
+    let bytes = nodes.bytes_between();
     let sample = load();
     let cpu: Vec<f64> = nodes
         .cpu()
@@ -52,7 +54,8 @@ fn run(nodes: &Nodes, each: u64, load: impl FnOnce() -> Sample) -> Run {
         .zip(cpu)
         .map(|(now, before)| now - before)
         .collect();
-    let (own, bytes) = (own_cpu() - own, nodes.bytes_between() - bytes);
+    let own = own_cpu() - own;
+    let bytes = nodes.bytes_between() - bytes;
     let deliveries = sample.deliveries;
     let measured = measure(String::new(), sample, cpu.iter().sum(), own);
     let bytes_each = bytes as f64 * each as f64 / deliveries.max(1) as f64;

@@ -91,7 +91,9 @@ pub fn presence(_: &Scale) -> Vec<Measured> {
         entry(&members[number], "")
     });
     let mut crowd: Fleet<FrameCounter> = Fleet::of(streams);
-    let (begun, cpu, bytes) = (Instant::now(), nodes.cpu(), nodes.bytes_between());
+    let begun = Instant::now();
+    let cpu = nodes.cpu();
+    let bytes = nodes.bytes_between();
     for (number, member) in members.iter().enumerate() {
         let due =
             begun + Duration::from_secs(1) * u32::try_from(number).unwrap() / JOINS_PER_SECOND;

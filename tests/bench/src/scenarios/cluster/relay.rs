@@ -52,7 +52,8 @@ pub fn by_redis(scale: &Scale) -> Vec<Measured> {
 }
 
 fn alone(scale: &Scale, mut nodes: Nodes, what: &str) -> Vec<Measured> {
-    let (client, provider) = (nodes.nodes[0].agent(), nodes.nodes[0].agent());
+    let client = nodes.nodes[0].agent();
+    let provider = nodes.nodes[0].agent();
     let mut all = Vec::new();
     for window in [1, 16] {
         let mut sides: Vec<Chunks> = (0..2)
@@ -207,10 +208,14 @@ impl Publications {
             heads,
             written,
         } = self;
-        let (reader, begun, mut latencies) = (heads.len(), Instant::now(), Latencies::default());
+        let reader = heads.len();
+        let begun = Instant::now();
+        let mut latencies = Latencies::default();
         let mut sent_at = vec![begun; heads.len()];
         let mut free: Vec<usize> = (0..heads.len()).collect();
-        let (mut sent, mut answered, mut read) = (0, 0, 0);
+        let mut sent = 0;
+        let mut answered = 0;
+        let mut read = 0;
         while begun.elapsed() < time || answered < sent || read < sent {
             // One alone begins when the one before has arrived everywhere.
             let may_send = begun.elapsed() < time && (heads.len() > 1 || read == sent);

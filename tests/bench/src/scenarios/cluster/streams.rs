@@ -73,7 +73,8 @@ const FIRST_EMITTER: usize = 2 * STREAMS;
 impl Streams {
     fn among(count: usize) -> (Nodes, Self) {
         let mut nodes = Nodes::start(count, &Carried::Directly, &[]);
-        let (client, providers) = (nodes.nodes[0].agent(), nodes.nodes[0].agents(PROVIDERS));
+        let client = nodes.nodes[0].agent();
+        let providers = nodes.nodes[0].agents(PROVIDERS);
         let make = || -> Vec<(usize, String)> {
             let made =
                 nodes.nodes[0].tasks(&client, (0..STREAMS).map(|n| &providers[n % PROVIDERS]));
@@ -125,7 +126,8 @@ impl Streams {
 
     /// Keeps [`WINDOW`] chunks under way.
     fn flood(&mut self, load: usize, time: Duration) -> Sample {
-        let (tasks, providers) = (&self.loads[load], &self.providers);
+        let tasks = &self.loads[load];
+        let providers = &self.providers;
         // One to the reader, one to the producer; what counts is what readers get.
         let sample = drive_noting(
             &mut self.fleet,
@@ -145,10 +147,12 @@ impl Streams {
 
     /// Emits at a steady rate, whatever has been answered, and then waits for every chunk and acknowledgement.
     fn pace(&mut self, load: usize, per_second: f64, time: Duration) -> Sample {
-        let (begun, first, mut latencies) =
-            (Instant::now(), self.fleet.frames, Latencies::default());
+        let begun = Instant::now();
+        let first = self.fleet.frames;
+        let mut latencies = Latencies::default();
         let mut sent_at: Vec<VecDeque<Instant>> = vec![VecDeque::new(); STREAMS];
-        let (all, mut sent) = ((time.as_secs_f64() * per_second) as u64, 0);
+        let all = (time.as_secs_f64() * per_second) as u64;
+        let mut sent = 0;
         while self.fleet.frames - first < 2 * all {
             while sent < all.min((begun.elapsed().as_secs_f64() * per_second) as u64) {
                 let stream = emit(&mut self.fleet, &self.providers, &self.loads[load], sent);

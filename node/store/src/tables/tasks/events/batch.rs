@@ -20,7 +20,8 @@ pub async fn read(
     jobs: &[Job],
 ) -> Result<HashMap<TaskId, Inbox>, Failure> {
     let mut inboxes: HashMap<TaskId, Inbox> = HashMap::new();
-    let (mut recipients, mut keys) = (Vec::new(), Vec::new());
+    let mut recipients = Vec::new();
+    let mut keys = Vec::new();
     for (task, event) in &batch.events {
         if let Event::Deliver(new) = event {
             recipients.push(*task);

@@ -48,7 +48,8 @@ async fn add(
     task: &Task,
 ) -> Result<Option<Task>, Failure> {
     budgets.add(task);
-    let (mut payers, mut ancestors) = (Vec::new(), Vec::new());
+    let mut payers = Vec::new();
+    let mut ancestors = Vec::new();
     for (id, family) in budgets.covering(task) {
         if id != task.id {
             ancestors.push(id);

@@ -55,7 +55,8 @@ pub async fn count(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), Failure> {
         .collect();
     let insert = "INSERT INTO task_usage (task, report, meter, amount, owner, at) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
     sql.defer_each(insert, &rows).await?;
-    let (mut unpaid, mut partly_paid) = (Vec::new(), Vec::new());
+    let mut unpaid = Vec::new();
+    let mut partly_paid = Vec::new();
     for task in refunded {
         match task.charges().map_or(0, |charges| charges.charged.micros()) {
             0 => unpaid.push(Vec::from(values![task.id, PRICE_REPORT])),

@@ -63,10 +63,8 @@ impl Handover {
             &[self.new.into(), Value::ids(self.later.iter().copied())],
         )
         .await?;
-        let (mut events, kept) = (
-            event_outlines(sql, self.new).await?,
-            record_outlines(sql, self.new).await?,
-        );
+        let mut events = event_outlines(sql, self.new).await?;
+        let kept = record_outlines(sql, self.new).await?;
         let mut numbers =
             redelivery::withheld(&events, &record_outlines(sql, self.old).await?, &kept);
         if !self.later.is_empty() {

@@ -89,7 +89,8 @@ async fn recall_answers(sql: &Sql<'_>, job: &mut Job, ids: &[&str]) -> Result<()
 
 /// It must precede the jobs' own rows, from which it moves answers.
 pub async fn write(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(), Failure> {
-    let (mut all_steps, mut answers) = (Vec::new(), Vec::new());
+    let mut all_steps = Vec::new();
+    let mut answers = Vec::new();
     for job in jobs {
         for effect in &job.effects {
             if let Effect::Steps(agent, writes) = effect {

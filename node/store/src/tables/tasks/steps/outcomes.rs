@@ -234,7 +234,8 @@ pub async fn add(
 ) -> Result<RecordPage, Failure> {
     let mut children = ended_children(sql, task, &records).await?;
     let mut answers = Answers::of(sql, task, &records).await?;
-    let (mut outcomes, mut bytes) = (Vec::new(), 0);
+    let mut outcomes = Vec::new();
+    let mut bytes = 0;
     for record in &records {
         if bytes >= PAGE_BYTES {
             next = Some(record.number);

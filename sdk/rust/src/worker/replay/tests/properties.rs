@@ -46,7 +46,8 @@ fn make_body(random: &mut Random, count: &mut u32, depth: u32) -> Vec<Item> {
         let mut steps = Vec::new();
         for _ in 0..=random.below(3) {
             *count += 1;
-            let (name, result) = (["step:a", "step:b"][random.below(2)], *count);
+            let name = ["step:a", "step:b"][random.below(2)];
+            let result = *count;
             steps.push(Step {
                 name,
                 result,
